@@ -1,8 +1,13 @@
 """
-Lets only some acquires join their queues at the same time: of the tasks of one event loop, or the threads of one lock.
+Limits how many acquires join their queues at the same time: among one event loop's tasks, or one lock's
+threads.
 
-Each thread that waits for the GIL wakes up every 5 ms. With hundreds of them the process does little else, and the
-service thread hardly gets a turn. A thread that waits here costs nothing.
+An acquire is *joining* until it has created its znode in the lock's queue and watches the one ahead, or has
+ended. It needs a `JoinPermit` for that time.
+
+Each thread that waits for the GIL wakes up every 5 ms. With hundreds of them the process does little else,
+and the session's service thread, which sends the heartbeats, hardly runs. A thread that waits for a permit
+costs nothing.
 """
 
 from collections.abc import Callable
@@ -18,19 +23,25 @@ MOST_JOINING = 100
 #: Most threads that join one queue, or are woken for a new connection, at the same time.
 MAX_JOINING_THREADS = 16
 
-#: With more members, a list costs more than the thread switches that it takes to share one.
+#: In a queue with more members than this, a list of them costs more than the thread switches that it takes to
+#: share one list among several acquires.
 LONG_QUEUE = 100
 
 
 class LocalContenders(dict["JoinPermit", None]):
     """
-    The tickets of the threads of one lock, and what its threads and tasks have last seen of the queue.
+    What the acquires of one lock share while their session has many acquires.
+
+    The dict's keys are the permits of the threads that are joining or wait to, oldest first. The attributes
+    say what threads and tasks have last seen of the queue on the server.
 
     Attributes:
-        is_long: whether the queue is so long that they share their lists.
-        position: how many members were ahead of one of them when it joined.
-        has_moved: whether one was granted since a waiter last listed. The next list is then probably a handover's.
-        rest: how many lists are still to be read without the session's copy of the queue, which was often outdated.
+        is_queue_long: whether the queue is so long that the acquires share their requests to list it.
+        position: how many members were ahead of one of the acquires when it joined.
+        has_moved: whether an acquire was granted since a waiter last listed. The next list is then probably a
+            *handover*: that of the waiter which gets the lock next.
+        uncached_lists_left: how many more lists bypass the session's cache of the queue, which was often
+            outdated.
     """
 
     is_queue_long: bool = False
@@ -39,28 +50,45 @@ class LocalContenders(dict["JoinPermit", None]):
     uncached_lists_left: int = 0
 
     def may_use_cache(self) -> bool:
-        """Whether the next list may come from the session's copy; see `mirrors`."""
+        """
+        Return whether the next list may come from the session's cache. Counts down `uncached_lists_left`.
+        """
         if self.uncached_lists_left > 0:
             self.uncached_lists_left -= 1
             return False
         return self.is_queue_long
 
     def must_share_list(self, has_waited: bool) -> bool:
-        """Whether the next list is a shared one. That of a handover is not, since the whole queue waits for it."""
+        """
+        Return whether the next list shares its request with other acquires.
+
+        A handover's list does not, since the whole queue waits for it. `has_waited` is whether the acquire
+        has had members ahead.
+        """
         if has_waited and self.has_moved:
             self.has_moved = False
             return False
         return self.is_queue_long
 
     def record_list(self, listed: m.ChildrenListed, first_position: int | None) -> None:
-        """Remember what a list has shown to one acquire."""
+        """Record the queue's length from a list, and how many members were ahead of its acquire at first."""
         self.is_queue_long = (listed.count or len(listed.children or ())) > LONG_QUEUE
         if first_position is not None:
             self.position = first_position
 
 
 class JoinPermit:
-    """The place of one acquire among those that are joining, of which `most` may do so at once."""
+    """
+    One acquire's right to join its queue, for which it may have to wait.
+
+    Args:
+        attempt: the acquire.
+        joining: the permits that share the limit, oldest first. The first `most` of them are granted.
+
+    Attributes:
+        is_in_line: whether the acquire is waiting for this permit.
+        has_waited: whether it has had to wait for it.
+    """
 
     def __init__(
         self, attempt: BaseAcquire, joining: dict[JoinPermit, None], most: int = MOST_JOINING
@@ -69,7 +97,7 @@ class JoinPermit:
         self.is_in_line = False
         self._attempt = attempt
         self._joining = joining
-        self._had_company = False
+        self._had_company = False  # whether another permit was released while this one was joining
         self.has_waited: bool = False
 
     @property
@@ -78,7 +106,12 @@ class JoinPermit:
         return not self._had_company and len(self._joining) <= 1
 
     def wait(self, is_late: Callable[[], bool] = lambda: False) -> Procedure[m.Stop | None]:
-        """Wait until fewer than `most` earlier acquires are joining. Return a `Stop` if one comes first."""
+        """
+        Wait until the acquire may join its queue, and return None.
+
+        Return a `Stop` instead if the acquire is stopped meanwhile, or if `is_late` says that it has timed
+        out.
+        """
         joining = self._joining
         self.is_in_line = True  # before the check, so that no wake-up is lost
         joining[self] = None
@@ -89,12 +122,15 @@ class JoinPermit:
             event = yield from self._attempt.next()
             if isinstance(event, m.Stop):
                 return event
-            if is_late():  # its turn came too late: it would only join and leave
+            if is_late():  # the permit came too late: the acquire would only join and leave
                 return m.Stop(m.TimedOut())
         return None
 
     def release(self) -> None:
-        """Leave `joining`, since this acquire has joined its queue or has ended, and wake the next ones."""
+        """
+        Release the permit, since the acquire has joined its queue or has ended. Wake the acquires that may
+        join now.
+        """
         joining = self._joining
         if self not in joining:
             return
@@ -102,11 +138,11 @@ class JoinPermit:
         if not joining:
             return
         try:  # not `list(joining)`, which takes long with thousands of tasks
-            first = list(islice(joining, self._most))
+            granted = list(islice(joining, self._most))
         except RuntimeError:  # without the GIL, another thread may change it during the iteration
-            first = list(joining)[: self._most]
-        for one in first:
-            one._had_company = True
-            if one.is_in_line:
-                one.is_in_line = False
-                one._attempt.post(None)
+            granted = list(joining)[: self._most]
+        for permit in granted:
+            permit._had_company = True
+            if permit.is_in_line:
+                permit.is_in_line = False
+                permit._attempt.post(None)

@@ -1,9 +1,12 @@
 """
 Locks with ``linger=``: the owner keeps the lock between uses until another client wants it.
 
-To the rest of the code, `Lingerer` is one more grant of the same owner. While it exists, releasing the others does not
-release the lock, and the next acquire re-enters it. When it is given back, the lock is released at once, or with the
-last use.
+Each acquire returns a *grant*. All grants of one owner share a *hold*, which has the lock's znode on the
+server, the *member*. The lock is released with the hold's last grant.
+
+To the rest of the code, `Lingerer` is one more grant of the same owner. While it exists, releasing the other
+grants does not release the lock, and the next acquire re-enters it. When the `Lingerer` ends, the lock is
+released at once, or with the last use.
 """
 
 from collections.abc import Callable
@@ -14,7 +17,7 @@ from zkcoord._lock.identity import decode, running_task, timestamp, with_fields
 from zkcoord._runtime.clock import now
 from zkcoord._stores.zookeeper.session.session import ZkSession
 
-#: After so many seconds without a use, the data of the member say so, for operators.
+#: After this many seconds without a use, the member's data say that the lock is unused, for operators.
 SHOWN_AFTER_S = 1.0
 
 
@@ -22,9 +25,11 @@ class Lingerer:
     """
     A grant that keeps a hold between uses. Thread-safe; never blocks.
 
+    It is also the kazoo watcher on the children of the lock's directory.
+
     Attributes:
-        claim: as for every grant; empty once it is given back.
-        since: when the last use ended.
+        hold_ref: a list with the hold in it while this grant exists; otherwise empty.
+        idle_since: the time at which the last use ended.
         linger_s: how long the lock may stay unused, in seconds.
     """
 
@@ -42,12 +47,14 @@ class Lingerer:
 
     def begin(self, done: Callable[[], object]) -> None:
         """
-        Keep the hold, and watch for other clients. Call `done` once those that wait already are known.
+        Add this grant to the hold, and watch for other clients.
 
-        Only for the service thread: Ctrl-C in here could leave one of kazoo's locks acquired.
+        `done` is called after the first list of the lock's directory, which ends the lingering if another
+        client already waits. Only for the service thread: Ctrl-C in here could leave one of kazoo's locks
+        acquired.
         """
 
-        def listed(result: Any) -> None:
+        def on_children(result: Any) -> None:
             if not result.successful() or result.value != [self._node.name]:
                 self.end()
             done()
@@ -57,23 +64,27 @@ class Lingerer:
             self._hold.add_grant(self, [self._hold])
             self._hold.on_revoke(self.end)
             self._session.service.call_at(self.idle_since, self.end_if_expired)
-            self._session.client.get_children_async(self._node.directory, watch=self).rawlink(listed)
+            self._session.client.get_children_async(self._node.directory, watch=self).rawlink(on_children)
         else:  # another thread of the same owner was faster
             done()
 
     def resume(self) -> None:
-        """Note which task uses the lock now, if any."""
+        """Record which task uses the lock now, if any. Call this when an acquire re-enters the hold."""
         self._hold.task = running_task(self._hold.keys)
 
     def end(self, _: object = None) -> None:
-        """Give the grant back, because another client wants the lock or it was not used for too long."""
-        if self._hold.remove_grant(self.hold_ref) == 0:  # else a use goes on, whose end releases the lock
+        """Release this grant, because another client wants the lock or it was not used for too long."""
+        if self._hold.remove_grant(self.hold_ref) == 0:  # else a use is running, whose end releases the lock
             self._session.inbox.put((self._session.service.finish_release, self._hold, self.hold_ref))
 
     __call__ = end  # called for changes of the lock's directory, and when the connection is lost
 
     def end_if_expired(self, moment: float) -> float | None:
-        """End it if its time is over. Called on the service thread; returns when to call this again, or None."""
+        """
+        End the lingering if the lock has been unused for `linger_s`; else keep the member's data up to date.
+
+        The service thread calls this with the current time. Return when to call it again, or None.
+        """
         if self._hold.is_released_or_lost:
             return None
         unused_s = moment - self.idle_since if self._hold.is_idle else 0.0
@@ -88,8 +99,11 @@ class Lingerer:
         return moment + min(self.linger_s - unused_s, SHOWN_AFTER_S - unused_s % SHOWN_AFTER_S)
 
     def _show(self, result: Any) -> None:
-        """Write into the member's data whether the lock is in use, without overwriting other changes."""
+        """
+        Write into the member's data, just read as `result`, whether the lock is in use. Overwrite no other
+        change.
+        """
         if result.successful() and decode(result.value[0]):
             data, stat = result.value
-            shown = with_fields(data, lingering_since=timestamp() if self._is_shown else None)
-            self._session.client.set_async(self._node.path, shown, stat.version)
+            new_data = with_fields(data, lingering_since=timestamp() if self._is_shown else None)
+            self._session.client.set_async(self._node.path, new_data, stat.version)

@@ -1,12 +1,17 @@
 """
-Keeps a program from waiting for its own lost hold, which stays until its body ends (see `zkcoord._lock.hold`).
+Keeps a program from waiting for a lock that it has lost itself, and that it still blocks.
 
-A body may react to the loss by acquiring the lock again. If that acquire finds members ahead, the hold gives way:
+A *hold* is a lock that an owner has acquired, and its *members* are its znodes in the lock's queue. The
+*critical section* is the code that runs under the lock. A lost hold is *retained*: it keeps its members until
+its critical section ends, so that no other client enters meanwhile.
 
-- at once for its owner, the body's thread or task, its ``on_lost`` callbacks, and tasks that the body starts after it
-  has seen the loss;
-- after `HELPER_S` for any other wait of this process that began after the loss was seen: the body may be waiting for
-  that thread, and there is no telling.
+A critical section may react to the loss by acquiring the lock again. If that acquire finds members ahead, the
+retention ends:
+
+- at once if the acquire comes from the hold's owner, the critical section's thread or task, its ``on_lost``
+  callbacks, or a task that the critical section has started after it saw the loss;
+- after `HELPER_S` for any other wait of this process that began after the loss was seen: the critical section
+  may be waiting for that thread, and there is no way to find out.
 """
 
 from functools import partial
@@ -21,7 +26,8 @@ from zkcoord._stores.zookeeper.session import protocol
 from zkcoord._stores.zookeeper.session.queue_requests import QueueRequests
 from zkcoord._stores.zookeeper.session.session import ZkSession, all_sessions
 
-#: Seconds that an acquire waits for a lost body of its own process, if that body may be waiting for it.
+#: Seconds that an acquire waits for a retained hold of its own process, if the hold's critical section may be
+#: waiting for that acquire.
 HELPER_S = 10.0
 
 #: Pause between two checks whether a hold's members are deleted, in seconds.
@@ -29,7 +35,12 @@ _LOOK_AGAIN_S = 0.005
 
 
 def in_the_way(directory: str) -> list[tuple[ZkSession, Hold, str]]:
-    """Return this process's holds that stay in a directory, with session and member. They may be on other servers."""
+    """
+    Return (session, hold, member's path) for each hold of this process that is retained in a lock's
+    directory.
+
+    Only the paths are compared, so a hold may be on other servers.
+    """
     return [
         (session, hold, member)
         for session in all_sessions()
@@ -40,49 +51,62 @@ def in_the_way(directory: str) -> list[tuple[ZkSession, Hold, str]]:
     ]
 
 
-def _is_own(hold: Hold, attempt: BaseAcquire, is_same_client: bool) -> bool:
-    """Whether the acquire that is running here acts for a body of this hold."""
+def _is_own(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
+    """
+    Whether an acquire of the calling thread or task acts for the owner or a critical section of this hold.
+    """
     _, _, owner_key = hold.keys[0]
-    if owner_key == attempt.owner.key or hold_of_running_callback.get() is hold:
+    if owner_key == acquire.owner.key or hold_of_running_callback.get() is hold:
         return True
-    if attempt.is_try and attempt.owner.name:  # another owner, and it does not wait
+    if acquire.is_try and acquire.owner.name:  # it has another owner, and does not wait
         return False
-    is_thread_waiting = attempt.mailbox.__class__ is SimpleQueue  # not a task
-    is_here = any(
-        is_blocked_by_caller(body, is_thread_waiting) for body in list(hold.critical_sections.values())
+    is_thread_waiting = acquire.mailbox.__class__ is SimpleQueue  # not a task
+    blocks_section = any(
+        is_blocked_by_caller(section, is_thread_waiting) for section in list(hold.critical_sections.values())
     )
-    return is_here or (is_same_client and members_seen_lost.get() == hold.members)
+    return blocks_section or (is_same_client and members_seen_lost.get() == hold.members)
 
 
 def stop_retaining_for_wait(places: QueueRequests, place: int, since: float) -> None:
-    """Give up the holds for which an acquire, which has waited since `since`, might wait forever."""
-    session = places.session
-    attempt = places.acquire
+    """
+    End the retention of the holds for which a waiting acquire might wait forever, at once or after
+    `HELPER_S`.
 
-    def found(hold: Hold, moment: float, code: int, *_: object) -> None:
-        def give_up(_: float) -> None:
-            if attempt in session.state.acquires:
+    `since` is when its wait began, and `place` selects one of a multi-lock's queues. Each hold's member is
+    looked up first, to check that it is on the acquire's servers.
+    """
+    session = places.session
+    acquire = places.acquire
+
+    def on_stat(hold: Hold, moment: float, code: int, *_: object) -> None:
+        def stop_retaining(_: float) -> None:
+            if acquire in session.state.acquires:
                 hold.stop_retaining()
 
         if not code:  # else it is on other servers
-            session.service.call_at(moment, give_up)
+            session.service.call_at(moment, stop_retaining)
 
-    for holder, hold, member in in_the_way(places.directories[place]):
-        is_own = _is_own(hold, attempt, holder is session)
+    for hold_session, hold, member in in_the_way(places.directories[place]):
+        is_own = _is_own(hold, acquire, hold_session is session)
         if is_own or hold.loss_seen_at <= since:
-            answered = partial(found, hold, since if is_own else since + HELPER_S)
+            on_reply = partial(on_stat, hold, since if is_own else since + HELPER_S)
             session.send_requests(
-                session.inbox, [(protocol.EXISTS, protocol.pack_read(member), answered, None)]
+                session.inbox, [(protocol.EXISTS, protocol.pack_read(member), on_reply, None)]
             )
 
 
 def stop_retaining_for_try(places: QueueRequests, mailbox: Mailbox, until: float) -> Procedure[bool]:
-    """After a try has found the lock busy, give up the caller's own holds. Return whether to try again."""
+    """
+    After a non-blocking acquire has found the lock busy, end the retention of the caller's own holds.
+
+    Wait until their members are deleted, and return whether to try again: False if there was no such hold, or
+    if the time `until` has come first.
+    """
     session = places.session
-    has_made_way = False
+    has_freed_any = False
     for directory in places.directories:
-        for holder, hold, member in in_the_way(directory):
-            if not _is_own(hold, places.acquire, holder is session):
+        for hold_session, hold, member in in_the_way(directory):
+            if not _is_own(hold, places.acquire, hold_session is session):
                 continue
             session.send_requests(
                 mailbox, [(protocol.EXISTS, protocol.pack_read(member), protocol.ignore_reply, None)]
@@ -93,19 +117,22 @@ def stop_retaining_for_try(places: QueueRequests, mailbox: Mailbox, until: float
             _, code, _, _ = mail
             if not code:  # else it is on other servers
                 hold.stop_retaining()
-                has_made_way = True
+                has_freed_any = True
                 while any(
-                    one in holder.state.holds or one in holder.clean_up.pending_deletes
-                    for one in hold.members
+                    path in hold_session.state.holds or path in hold_session.clean_up.pending_deletes
+                    for path in hold.members
                 ):
                     if now() >= until:
                         return False
                     yield now() + _LOOK_AGAIN_S, 1
-    return has_made_way
+    return has_freed_any
 
 
 def caller_has_retained_hold(directory: str) -> bool:
-    """Whether the caller is the body or an ``on_lost`` callback of a hold that stays in a directory."""
+    """
+    Whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this
+    directory.
+    """
     return any(
         hold_of_running_callback.get() is hold
         or members_seen_lost.get() == hold.members

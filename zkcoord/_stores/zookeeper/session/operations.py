@@ -1,8 +1,9 @@
 """
 Finds out which of ZooKeeper's newer operations a server lacks. Locks can do without each of them.
 
-ZooKeeper answers Unimplemented. ClickHouse Keeper closes the connection, which looks like a fault of the network until
-it has happened several times at an operation that was never answered.
+ZooKeeper replies to an unknown operation with the error Unimplemented. ClickHouse Keeper closes the
+connection instead. That looks like a fault of the network, until it has happened several times at an
+operation that has never had a reply.
 """
 
 from collections.abc import Callable
@@ -14,13 +15,14 @@ from zkcoord._stores.zookeeper.session import protocol
 
 log = get_logger("session")
 
+#: Is called with a reply's error code (0 = success), the received bytes, and the offset of the reply's body.
 type ReplyCallback = Callable[[int, bytes, int], Any]
 
-#: After so many closed connections, an operation counts as lacking.
+#: An operation counts as unsupported after this number of connections have closed at it.
 CLOSINGS = 3
 _GUESSED = f"; it was assumed after {CLOSINGS} closed connections, which the network may have caused instead"
 
-#: The name of each operation, and what it means to do without.
+#: The name of each optional operation, and the consequence of doing without it, for the log.
 _OPTIONAL = {
     protocol.CREATE_CONTAINER: (
         "createContainer",
@@ -36,13 +38,19 @@ class SupportedOperations:
 
     def __init__(self) -> None:
         self.unsupported: set[int] = set()
+        # The operations that a server's reply has shown to be supported.
         self._answered: set[int] = set()
-        self._blamed: dict[int, int] = {}  # the first unanswered operation, by the number of the connection
+        # For each closed connection, by its number: the first operation on it that has never had a reply.
+        self._blamed: dict[int, int] = {}
 
     def probing_callback(
         self, operation: int, connection: int, read: ReplyCallback = protocol.ignore_reply
     ) -> ReplyCallback:
-        """Return a callback for the reply that learns from it, and then calls `read`."""
+        """
+        Return a callback that learns from the reply whether `operation` is supported, and then calls `read`.
+
+        `connection` is the number of the connection on which the request is sent.
+        """
         if operation in self._answered or operation not in _OPTIONAL:
             return read
 
@@ -51,6 +59,7 @@ class SupportedOperations:
                 self._give_up(operation)
             elif code != protocol.CONNECTION_LOSS:
                 self._answered.add(operation)
+            # After a lost connection, the offset is 1 if the request may have been sent, else 0.
             elif at and operation not in self._answered:
                 self._blamed.setdefault(connection, operation)
                 if list(self._blamed.values()).count(operation) >= CLOSINGS:
@@ -59,8 +68,9 @@ class SupportedOperations:
 
         return learn
 
-    def _give_up(self, operation: int, doubt: str = "") -> None:
+    def _give_up(self, operation: int, caveat: str = "") -> None:
+        """Mark an operation as unsupported, and log that once. `caveat` is appended to the log's hint."""
         if operation not in self.unsupported:
             self.unsupported.add(operation)
             name, hint = _OPTIONAL[operation]
-            log_later(log, "session.operation_lacking", operation=name, hint=hint + doubt)
+            log_later(log, "session.operation_lacking", operation=name, hint=hint + caveat)

@@ -1,8 +1,13 @@
 """
-Sessions on clients that zkcoord creates: `session.reader` replaces the loop of kazoo's connection thread.
+Runs the connection of a `KazooClient` that zkcoord has created, with a loop that replaces the one of kazoo's
+thread.
 
-kazoo still finds the host, connects, authenticates with SASL and restores the session. The `KazooClient` remains
-usable: its requests use the same connection, in order, and kazoo's own code handles their answers.
+kazoo still finds the host, connects, authenticates with SASL and restores the session. Then an `OwnedSession`
+takes over the socket, so that threads can send requests and read replies themselves.
+
+The `KazooClient` remains usable: the user's requests are sent on the same connection, in order, and kazoo's
+own code handles their replies. kazoo keeps unsent requests in ``client._queue``, and sent ones in
+``client._pending``.
 """
 
 import logging
@@ -61,10 +66,11 @@ def warn_slower() -> None:
 
 class OwnedConnectionHandler(ConnectionHandler):
     """
-    A kazoo connection whose thread runs a `OwnedSession`.
+    A kazoo connection whose thread serves an `OwnedSession`. `create_session` sets its attributes.
 
     Attributes:
-        asked: paths of the user's requests that set a watch and are not answered yet.
+        asked: the paths of the user's requests that set a watch and have no reply yet.
+        servers: decides the order in which the servers are tried.
     """
 
     session: OwnedSession
@@ -73,17 +79,18 @@ class OwnedConnectionHandler(ConnectionHandler):
     _socket: Any
 
     def _expand_client_hosts(self) -> list[Address]:
+        """Return the servers' addresses in the order in which kazoo is to try them."""
         client: Any = self.client
         return self.servers.in_order(client.handler.addresses.addresses_of(client.hosts, client.logger))
 
     def _read_header(self, timeout_s: float) -> tuple[Any, bytes, int]:
-        """Read an answer to a login. All others come through the `OwnedSession`."""
+        """Read a reply to a login. All other replies come through the `OwnedSession`."""
         packet = super()._read_header(timeout_s)
         check_sasl_round(packet[0].xid)
         return packet
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the connection's thread, with a stand-in for the socket pair through which kazoo wakes it."""
         # To this socket, kazoo sends a byte for each request. It closes it when the client is closed.
         wake_socket: Any = SimpleNamespace(
             send=lambda *_: self.session.wake(), close=self.session.close_descriptors
@@ -94,7 +101,12 @@ class OwnedConnectionHandler(ConnectionHandler):
         self._connection_routine = self.handler.spawn(self.zk_loop)
 
     def _connect_attempt(self, host: str, hostip: str, port: int, retry: KazooRetry) -> object:
-        """Connect to one host, and return when the connection has ended."""
+        """
+        Connect to one host, and serve the connection until it ends.
+
+        Return `STOP_CONNECTING` if the client was closed or its login was refused; None if kazoo is to
+        connect again.
+        """
         admission = self.session.service.admission
         server = (host, hostip, port)
         admission.pause(self.client, self.session.timeout_s)
@@ -112,10 +124,10 @@ class OwnedConnectionHandler(ConnectionHandler):
             self.servers.record_connected(server)
             timeout_s = read_ms * 1.5 / 1000  # kazoo reports 2/3 of what was negotiated
             self.asked.clear()
-            session: Any = client._session_id
-            log_later(log, "session.connected", logging.INFO, session=hex(session), timeout_s=timeout_s)
+            session_id: Any = client._session_id
+            log_later(log, "session.connected", logging.INFO, session=hex(session_id), timeout_s=timeout_s)
             self.session.budget.identities.read_certificate()
-            self.session.on_connected(self._socket, session, timeout_s, sent)
+            self.session.on_connected(self._socket, session_id, timeout_s, sent)
             try:
                 self._serve(PingPolicy(timeout_s))
             finally:
@@ -142,81 +154,103 @@ class OwnedConnectionHandler(ConnectionHandler):
         client._session_callback(state)
         return STOP_CONNECTING if state in (KeeperState.CLOSED, KeeperState.AUTH_FAILED) else None
 
-    def _serve(self, silence: PingPolicy) -> None:
-        """Read answers and send the user's requests, until the client is closed or the server is silent."""
+    def _serve(self, ping_policy: PingPolicy) -> None:
+        """
+        Read replies and send the user's requests, until the client is closed.
+
+        Raises:
+            ConnectionDropped: the server has closed the connection, or has stayed silent after a ping.
+        """
         session = self.session
         while not session.is_closed_by_server:
             moment = now()
-            left_s = self._patient_until(silence) - moment
+            left_s = self._patient_until(ping_policy) - moment
             if left_s <= 0:
-                session.read_arrived()  # a process that was stalled has not looked yet
-                if self._patient_until(silence) <= moment:
-                    self._ping_or_leave(silence)
-            wait_s = min(max(left_s, 0.0), silence.short_timeout_s)
-            session.poll_socket(2 * silence.short_timeout_s if session.is_starved else wait_s)
+                session.read_arrived()  # a process that was stalled has not read the socket yet
+                if self._patient_until(ping_policy) <= moment:
+                    self._ping_or_leave(ping_policy)
+            wait_s = min(max(left_s, 0.0), ping_policy.short_timeout_s)
+            session.poll_socket(2 * ping_policy.short_timeout_s if session.is_starved else wait_s)
             while not session.kazoo_replies.empty():
                 if self._take(*session.kazoo_replies.get()) == CLOSE_RESPONSE:
                     return
             self._pass_on()
         raise ConnectionDropped("the server has closed the connection")
 
-    def _patient_until(self, silence: PingPolicy) -> float:
+    def _patient_until(self, ping_policy: PingPolicy) -> float:
+        """
+        Return when to ping a silent server or leave it. That is sooner if locks are held and there is another
+        server.
+        """
         session = self.session
         is_hurried = bool(session.state.holds) and self.servers.has_other_address
-        return silence.next_action_at(session.last_reply_at, session.last_received_at, is_hurried)
+        return ping_policy.next_action_at(session.last_reply_at, session.last_received_at, is_hurried)
 
-    def _ping_or_leave(self, silence: PingPolicy) -> None:
-        answered_at = self.session.last_reply_at
-        if silence.is_pinged(answered_at):
-            raise ConnectionDropped(f"the server has been silent for {now() - answered_at:.1f} s")
+    def _ping_or_leave(self, ping_policy: PingPolicy) -> None:
+        """Send a ping. Raise `ConnectionDropped` instead if one was already sent since the last reply."""
+        last_reply_at = self.session.last_reply_at
+        if ping_policy.is_pinged(last_reply_at):
+            raise ConnectionDropped(f"the server has been silent for {now() - last_reply_at:.1f} s")
         self.session.send_without_reply(protocol.PING_XID, protocol.PING, b"")
-        silence.record_ping(answered_at, now())
+        ping_policy.record_ping(last_reply_at, now())
 
     def _pass_on(self) -> None:
         """Send the requests that the user has made through the kazoo client, in order."""
         queue: Any = self.client._queue
         while queue:
-            request, sink = queue[0]
+            request, async_result = queue[0]
             try:
                 body = request.serialize()
             except Exception as error:  # a wrong argument, such as a zxid for a version
                 queue.popleft()
-                sink.set_exception(error)
+                async_result.set_exception(error)
                 continue
             if _is_watching(request):
                 self.asked.append(request.path)
-            self.client._pending.append((request, sink, 0))
+            self.client._pending.append((request, async_result, 0))
             queue.popleft()
-            read = _authenticated if request.type == Auth.type else _reply
-            self.session.send_requests(self.session.kazoo_replies, [(request.type, body, read, None)])
+            marker = _authenticated if request.type == Auth.type else _reply
+            self.session.send_requests(self.session.kazoo_replies, [(request.type, body, marker, None)])
 
     def _take(self, read: object, code: int, data: bytes, at: int) -> object:
-        """Let kazoo handle the answer to the user's oldest request, or a watch event."""
-        if read is protocol.ignore_reply:
+        """
+        Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch
+        event.
+
+        `marker` is a function that only identifies the kind of message. Return `CLOSE_RESPONSE` if the
+        session is closed.
+
+        Raises:
+            AuthFailedError: the server has refused an authentication.
+        """
+        if read is protocol.ignore_reply:  # marks a watch event
             self._read_watch_event(data, at)
             return None
         if code == protocol.CONNECTION_LOSS and not data:
             return None  # kazoo itself reports the lost connection
         pending: Any = self.client._pending
         if read is _authenticated:
-            # ZooKeeper does not queue these, so the answer can overtake those to older requests.
-            found = next(one for one in pending if one[0].type == Auth.type)
-            pending.remove(found)
+            # ZooKeeper does not queue authentications, so their replies can overtake those to older requests.
+            auth_entry = next(entry for entry in pending if entry[0].type == Auth.type)
+            pending.remove(auth_entry)
             if code:
-                found[1].set_exception(AuthFailedError())
+                auth_entry[1].set_exception(AuthFailedError())
                 raise AuthFailedError("refused by the server")
-            found[1].set(True)
+            auth_entry[1].set(True)
             return None
+        # The header of 16 bytes (xid, zxid, error code) stands right before the body.
         header, _ = ReplyHeader.deserialize(data, at - 16)
-        request, sink, _ = pending[0]
-        pending[0] = request, sink, header.xid  # the `OwnedSession` chose the xid when it sent the request
-        ended = self._read_response(header, data, at)
+        request, async_result, _ = pending[0]
+        # The `OwnedSession` chose the xid when it sent the request.
+        pending[0] = request, async_result, header.xid
+        response = self._read_response(header, data, at)
         if _is_watching(request):
             self.asked.remove(request.path)
-        return ended
+        return response
 
 
 def _is_watching(request: Any) -> bool:
+    """Return whether one of kazoo's requests sets a watch."""
     return getattr(request, "watcher", None) is not None
 
 
@@ -232,10 +266,14 @@ def create_session(
     client: KazooClient, name: str, tick_s: float | None, revive: Callable[[], object]
 ) -> OwnedSession:
     """
-    Return a session on a client that is not started yet. It must have a `OwnedClientHandler`, and `is_supported` must
-    be true.
+    Return a session on a client that is not started yet.
 
-    `revive` starts the client again after kazoo's thread has ended. For the others, see `session.borrowed`.
+    The client must have an `OwnedClientHandler`, and `is_supported` must be true.
+
+    Args:
+        name: the prefix of the names of the session's threads.
+        tick_s: the servers' ``tickTime`` in seconds; None if it is unknown.
+        revive: starts the client again after kazoo's thread has ended.
     """
     session = (EncryptedSession if client.use_ssl else OwnedSession)(client, name, tick_s, revive)
     session.service.ensure_running()

@@ -1,7 +1,17 @@
 """
 Watches the members ahead of a waiting acquire, and detects waits that would never end.
 
-It also watches the acquire's own members, in case another client deletes them.
+A *member* is the znode of one holder or waiter in a lock's queue, and the *predecessor* is the member ahead
+that the acquire watches. A *hold* is a lock that an owner, a thread or task, has acquired. The acquire's own
+members are watched too, in case another client deletes them.
+
+A wait would never end behind a task whose event loop the waiting thread blocks, behind the same owner's hold
+through another client, behind a lost hold whose code waits for this acquire, or behind an *orphan*: a member
+of this process that no acquire or hold knows.
+
+The callback for a reply gets the error code, the received bytes, and the offset of the body in them. It
+returns an event for the acquire's state machine, the `Contender`, or None. `queue_index` selects one of a
+multi-lock's queues.
 """
 
 from functools import partial
@@ -31,18 +41,18 @@ from zkcoord.errors import AlreadyHeldError
 
 log = get_logger("acquire")
 
-#: The sessions that may be a parent's. A named owner would take their holds for its own.
+#: The sessions that a forked child may have inherited. A named owner would mistake their holds for its own.
 _inherited: WeakSet[ZkSession] = WeakSet()
 on_fork_in_child(lambda: _inherited.update(all_sessions()))
 
 
 class PredecessorWatcher:
     """
-    The members ahead of one acquire. Only the thread or task of that acquire may use it.
+    Watches the members ahead of one acquire. Only the thread or task of that acquire may use it.
 
     Attributes:
-        since: when the wait began.
-        suspect: a member that seems to be orphaned.
+        since: the time at which the wait began.
+        suspect: the path of a member that seemed to be an orphan at its first read; empty if there is none.
     """
 
     def __init__(self, places: QueueRequests, contender: Contender) -> None:
@@ -50,10 +60,11 @@ class PredecessorWatcher:
         self.suspect = ""
         self._places = places
         self._contender = contender
-        self._nearest: tuple[str, bytes] | None = None
-        self._nearest_place = 0
-        self._before: BaseAcquire | Hold | None = None  # the predecessor, if it belongs to the same session
-        self._connections = 0
+        self._nearest: tuple[str, bytes] | None = None  # name and data of the member that was read last
+        self._nearest_place = 0  # the index of its queue
+        # The acquire or hold that owns the predecessor, if that belongs to the same session.
+        self._before: BaseAcquire | Hold | None = None
+        self._connections = 0  # the number of the connection on which the watches were set
 
     @property
     def blocker(self) -> str | None:
@@ -66,7 +77,10 @@ class PredecessorWatcher:
 
     @property
     def cause(self) -> str:
-        """A sentence that names the first blocker's process; empty unless that is the member which was read."""
+        """
+        A sentence that names the process at the head of the queue; empty unless its member was the last one
+        read.
+        """
         name, data = self._nearest or ("", b"")
         if name != self._contender.head or not (process := describe_process(data)):
             return ""
@@ -78,106 +92,128 @@ class PredecessorWatcher:
     def watch(self, place: int, name: str) -> list[Request]:
         """Return the requests that read and watch a member, or with an empty name the directory."""
         path = self._places.path_of(place, name)
-        watched = self._places.watch_callbacks
+        callbacks = self._places.watch_callbacks
 
-        def fired(kind: int, _: object, __: object) -> m.Event:
-            before = self._before
+        def on_event(kind: int, _: object, __: object) -> m.Event:
+            predecessor = self._before
             return m.WatchFired(
-                place, name, kind == protocol.DELETED, before is not None and path in before.members
+                place, name, kind == protocol.DELETED, predecessor is not None and path in predecessor.members
             )
 
-        read = protocol.pack_read(path, is_watched=True)
-        looked = partial(self._looked, place, name)
-        # The own members first: if the other one is gone already, the answer may be the grant.
+        body = protocol.pack_read(path, is_watched=True)
+        on_reply = partial(self._looked, place, name)
+        # The own members come first: if the predecessor is gone already, the reply about it may lead to the
+        # grant.
         return [
             *self.watch_own_members(),
-            (protocol.GET_DATA, read, looked, (path, watched.setdefault(path, fired))),
+            (protocol.GET_DATA, body, on_reply, (path, callbacks.setdefault(path, on_event))),
         ]
 
     def watch_own_members(self) -> list[Request]:
         """Return the requests that watch the acquire's own members, unless this connection already has the watches."""
-        watched = self._places.watch_callbacks
+        callbacks = self._places.watch_callbacks
         session = self._places.session
         if session.connection_count != self._connections:  # watches end with their connection
-            watched.clear()
+            callbacks.clear()
             self._connections = session.connection_count
-        mine = [node for node in self._contender.nodes if session.chroot + node.path not in watched]
-        return [self._watch_own(node) for node in mine]
+        unwatched = [node for node in self._contender.nodes if session.chroot + node.path not in callbacks]
+        return [self._watch_own(node) for node in unwatched]
 
     def _watch_own(self, node: m.MemberNode) -> Request:
+        """Return the request that watches an own member, and leads to `OwnMemberGone` if that is deleted."""
         path = self._places.session.chroot + node.path
 
-        def looked(code: int, data: bytes, at: int) -> m.Event | None:
+        def on_reply(code: int, data: bytes, at: int) -> m.Event | None:
             return m.OwnMemberGone(node.name) if code == protocol.NO_NODE else None
 
-        def fired(kind: int, _: object, __: object) -> m.Event | None:
+        def on_event(kind: int, _: object, __: object) -> m.Event | None:
             if kind == protocol.DELETED:
                 return m.OwnMemberGone(node.name)
             # Only its data have changed.
             self._places.session.send_requests(self._places.mailbox, [self._watch_own(node)])
             return None
 
-        watch = path, self._places.watch_callbacks.setdefault(path, fired)
-        return protocol.GET_DATA, protocol.pack_read(path, is_watched=True), looked, watch
+        watch = path, self._places.watch_callbacks.setdefault(path, on_event)
+        return protocol.GET_DATA, protocol.pack_read(path, is_watched=True), on_reply, watch
 
     def _looked(self, place: int, name: str, code: int, data: bytes, at: int) -> m.Event | None:
-        places = self._places
+        """
+        Return the event for the reply to a read of the predecessor, or of the directory if `name` is empty.
+
+        That is usually `WatchReply`. This also checks for the waits that would never end: it stops the
+        acquire, or has the blocking member deleted. It returns None while a possible orphan is read a second
+        time.
+        """
+        queue_requests = self._places
         session = self._places.session
-        path = places.path_of(place, name)
+        path = queue_requests.path_of(place, name)
         if code:
             is_gone = code == protocol.NO_NODE
             return (
-                m.WatchReply(place, name, False) if is_gone else places.on_refused(path, EXCEPTIONS[code]())
+                m.WatchReply(place, name, False)
+                if is_gone
+                else queue_requests.on_refused(path, EXCEPTIONS[code]())
             )
-        text, by = protocol.unpack_node(data, at)
+        node_data, owner_session = protocol.unpack_node(data, at)
         if not name:
-            return m.WatchReply(place, name, True, decode_limit(text))
-        self._nearest = (name, text)
+            return m.WatchReply(place, name, True, decode_limit(node_data))
+        self._nearest = (name, node_data)
         self._nearest_place = place
         self._before = session.state.pending_creates.get(path[:-SEQUENCE_DIGITS]) or session.state.holds.get(
             path
         )
         if self._blocks_tasks():
-            return self._already_held(HELD_BY_TASK, name, text)
-        hold = _held_elsewhere(places, place)
-        if hold is not None:  # perhaps on other servers: ask these
-            found = partial(self._found_own, place, hold)
+            return self._already_held(HELD_BY_TASK, name, node_data)
+        hold = _held_elsewhere(queue_requests, place)
+        if hold is not None:  # the other client may use other servers, so check that these have the member
+            on_own_hold_read = partial(self._found_own, place, hold)
             session.send_requests(
-                places.mailbox, [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), found, None)]
+                queue_requests.mailbox,
+                [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), on_own_hold_read, None)],
             )
-        stop_retaining_for_wait(places, place, self.since)
-        watched = m.WatchReply(place, name, True, will_not_notify=self._is_silent(text, data, at))
-        if by != session.id or is_known_here(session, path):
-            return watched
+        stop_retaining_for_wait(queue_requests, place, self.since)
+        watch_reply = m.WatchReply(place, name, True, will_not_notify=self._is_silent(node_data, data, at))
+        if owner_session != session.id or is_known_here(session, path):
+            return watch_reply
         if self.suspect != path:
             self.suspect = path  # it may have been released just now: read it a second time
-            session.send_requests(places.mailbox, self.watch(place, name))
+            session.send_requests(queue_requests.mailbox, self.watch(place, name))
             return None
-        if identity.is_from_this_process(
-            text
-        ):  # no acquire and no hold knows it, so it would never be released
-            log.warning("acquire.orphan_ahead", path=path, member=identity.describe(name, text))
+        # No acquire and no hold knows the member, so it would never be released.
+        if identity.is_from_this_process(node_data):
+            log.warning("acquire.orphan_ahead", path=path, member=identity.describe(name, node_data))
             session.inbox.put((session.clean_up.discard, path, True))
-        return watched
+        return watch_reply
 
     def _is_silent(self, text: bytes, data: bytes, at: int) -> bool:
-        """Whether a semaphore's member will not tell of its grant. It may hold already, by an earlier limit."""
+        """
+        Return whether a semaphore's member will not wake the waiter behind it when it gets its permits.
+
+        That is so if its data lack the promise to do that, if it has been written before, or if it is older
+        than the current limit: it may then hold its permits already, by an earlier limit.
+        """
         if not self._places.spec.rule.weight:
             return False
         is_older = protocol.unpack_zxids(data, at)[0] < self._places.limit[1]
         return is_older or protocol.unpack_version(data, at) != 0 or not text.endswith(WILL_NOTIFY_SUFFIX)
 
     def _found_own(self, place: int, hold: Hold, code: int, data: bytes, at: int) -> m.Event | None:
-        if code or _held_elsewhere(self._places, place) is not hold:  # it may have been released just now
+        """
+        Stop the acquire if the owner's hold through another client has turned out to be on the same servers.
+        """
+        # The hold may have been released just now.
+        if code or _held_elsewhere(self._places, place) is not hold:
             return None
         return self._already_held(
             HELD_THROUGH_OTHER_CLIENT, hold.nodes[0].name, protocol.unpack_node(data, at)[0]
         )
 
-    def _already_held(self, why: str, name: str, text: bytes) -> m.Event:
-        """Return the event that ends a wait for this very owner, who has a member with this name and data."""
-        held = f"in the queue as {identity.describe(name, text)}"
-        return m.Stop(AlreadyHeldError(self._places.spec.display_path, why, held))
+    def _already_held(self, reason: str, name: str, node_data: bytes) -> m.Event:
+        """
+        Return a `Stop` with `AlreadyHeldError`. The member that would block forever has this name and data.
+        """
+        held = f"in the queue as {identity.describe(name, node_data)}"
+        return m.Stop(AlreadyHeldError(self._places.spec.display_path, reason, held))
 
     def _blocks_tasks(self) -> bool:
         """Whether this thread waits for tasks on its own event loop, which is a deadlock."""
@@ -187,24 +223,40 @@ class PredecessorWatcher:
             return False
         if not spec.rule.weight:
             return self._before is not None and _is_blocked(self._before)
-        here = [hold for hold in list(holds.values()) if hold.path == spec.path]
-        names = [hold.nodes[0].name for hold in here if _is_blocked(hold)]
+        holds_of_lock = [hold for hold in list(holds.values()) if hold.path == spec.path]
+        names = [hold.nodes[0].name for hold in holds_of_lock if _is_blocked(hold)]
         return spec.rule.limit is not None and free_permits(names, spec.rule.limit) < spec.rule.weight
 
 
-def _is_blocked(one: BaseAcquire | Hold) -> bool:
-    is_used = not isinstance(one, Hold) or not (one.is_released_or_lost or one.is_idle)
-    return is_used and identity.is_blocked_by_this_thread(one.task)
+def _is_blocked(acquire_or_hold: BaseAcquire | Hold) -> bool:
+    """
+    Return whether an acquire, or a hold in use, belongs to a task whose event loop the calling thread blocks.
+    """
+    is_used = not isinstance(acquire_or_hold, Hold) or not (
+        acquire_or_hold.is_released_or_lost or acquire_or_hold.is_idle
+    )
+    return is_used and identity.is_blocked_by_this_thread(acquire_or_hold.task)
 
 
-def _held_elsewhere(places: QueueRequests, place: int) -> Hold | None:
-    """Return this very owner's hold of the lock through another client: with members ahead, it waits for itself."""
-    directory = places.directories[place]
-    (_, rule) = places.spec.queues[place]
-    for one in all_sessions():
-        if one is not places.session and one not in _inherited and directory.startswith(one.chroot):
+def _held_elsewhere(queue_requests: QueueRequests, queue_index: int) -> Hold | None:
+    """
+    Return the hold that the acquire's owner has on the same path through another client; None if there is
+    none.
+
+    If both clients use the same servers, an acquire with members ahead may be waiting for its own owner.
+    """
+    directory = queue_requests.directories[queue_index]
+    (_, rule) = queue_requests.spec.queues[queue_index]
+    for session in all_sessions():
+        if (
+            session is not queue_requests.session
+            and session not in _inherited
+            and directory.startswith(session.chroot)
+        ):
             for marker in rule.peers:
-                hold = one.find((directory[len(one.chroot) :], marker, places.acquire.owner.key))
+                hold = session.find(
+                    (directory[len(session.chroot) :], marker, queue_requests.acquire.owner.key)
+                )
                 if hold is not None and not hold.is_idle:
                     return hold
     return None
@@ -214,15 +266,15 @@ def is_known_here(session: ZkSession, path: str) -> bool:
     """
     Whether an acquire or hold of this process may own this member of a session. `path` includes the chroot.
 
-    Call this only with a member that an answer has shown. The answer to its create has arrived before that, or the
-    connection was lost and its acquire still looks for it by name.
+    Call this only with a member that a reply has shown. The reply to its create has arrived before that, or
+    the connection was lost and its acquire still searches for it by name.
     """
-    start = path[:-SEQUENCE_DIGITS]
+    prefix = path[:-SEQUENCE_DIGITS]
     # In this order: a member is added to the next table before it is removed from the one before.
     return any(
-        start in one.state.pending_creates
-        or path in one.state.holds
-        or path in one.clean_up.pending_deletes
-        or start in one.clean_up.pending_deletes
-        for one in session.sessions_on_same_client()
+        prefix in other.state.pending_creates
+        or path in other.state.holds
+        or path in other.clean_up.pending_deletes
+        or prefix in other.clean_up.pending_deletes
+        for other in session.sessions_on_same_client()
     )

@@ -1,4 +1,15 @@
-"""The part of ZooKeeper's protocol that the engine uses: packs requests and unpacks replies."""
+"""
+Packs the ZooKeeper requests that zkcoord sends itself, and unpacks their replies.
+
+A ``pack_`` function returns the body of a request, without its header. An ``unpack_`` function takes the
+received bytes and the offset at which the reply's body begins. Numbers are big-endian, and a text or a
+znode's data follows its length, which has 4 bytes.
+
+A *zxid* is the id of a transaction, and an *xid* matches a reply to its request. A *stat* is a znode's
+metadata. Its fields begin at these offsets: 0 czxid (the create), 8 mzxid (the last write), 16 and 24 two
+times, 32 version, 36 cversion (changes of the children), 44 ephemeralOwner (the session that owns it), 56 the
+number of children.
+"""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -8,6 +19,7 @@ from kazoo.security import ACL
 
 from zkcoord._stores.zookeeper.rules.queue_cache import DELETED_COUNT_MODULUS, DirectoryStat
 
+#: The codes of the operations.
 CREATE = 1
 DELETE = 2
 EXISTS = 3
@@ -22,8 +34,8 @@ CREATE2 = 15
 REMOVE_WATCHES = 18
 CREATE_CONTAINER = 19
 
-#: Error codes. No server sends CONNECTION_LOSS: it replaces an answer that will not come. The third argument of the
-#: callback is then 1 if the request may have been sent, else 0.
+#: Error codes. No server sends CONNECTION_LOSS: it replaces a reply that will not come. The third argument of
+#: the callback is then 1 if the request may have been sent, else 0.
 CONNECTION_LOSS = -4
 UNIMPLEMENTED = -6
 NO_NODE = -101
@@ -37,10 +49,11 @@ SESSION_GONE = frozenset((-12, -112, -118))
 EVENT_XID = -1
 PING_XID = -2
 
-#: Kinds of events.
+#: Kinds of watch events.
 DELETED = 2
 CHILDREN_CHANGED = 4
 
+#: The flags of a create.
 PERSISTENT = 0
 EPHEMERAL = 1
 EPHEMERAL_SEQUENTIAL = 3
@@ -57,6 +70,7 @@ _STAT = Struct(">q36xq")
 _ZXIDS = Struct(">qq")
 #: From a multi's first result: operation and error code.
 _RESULT = Struct(">ixi")
+#: Operation codes within a multi: a check of a znode, and the result of a failed operation.
 _CHECK = 13
 _FAILED = -1
 
@@ -68,6 +82,7 @@ def ignore_reply(code: int, data: bytes, at: int) -> None:
 
 
 def pack_text(value: str) -> bytes:
+    """Pack a text as its length and its UTF-8 bytes."""
     data = value.encode()
     return _INT.pack(len(data)) + data
 
@@ -79,7 +94,8 @@ def pack_create(path: str, data: bytes, acl: bytes, flags: int) -> bytes:
 
 @lru_cache(maxsize=64)
 def pack_acl(acl: tuple[ACL, ...]) -> bytes:
-    entries = (_INT.pack(one.perms) + pack_text(one.id.scheme) + pack_text(one.id.id) for one in acl)
+    """Pack an ACL: the number of entries, and the permissions, scheme and name of each."""
+    entries = (_INT.pack(entry.perms) + pack_text(entry.id.scheme) + pack_text(entry.id.id) for entry in acl)
     return _INT.pack(len(acl)) + b"".join(entries)
 
 
@@ -111,6 +127,8 @@ def pack_check(path: str) -> bytes:
     It changes nothing, but only a leader with a quorum can answer it. So the next read shows everything that was
     committed before. A ``sync`` does not guarantee this: a leader that has lost its followers still answers it.
     """
+    # Each operation of a multi has a header: its code, a flag for the end, and an unused -1. A header with
+    # the code -1 and that flag ends the multi.
     header = _INT.pack(_CHECK) + b"\0" + _ANY_VERSION
     return header + pack_text(path) + _ANY_VERSION + _INT.pack(-1) + b"\1" + _ANY_VERSION
 
@@ -158,13 +176,13 @@ def unpack_directory_stat(data: bytes, at: int) -> DirectoryStat:
 
 
 def unpack_version(data: bytes, at: int) -> int:
-    """Return the znode's version from the answer to a `GET_DATA`."""
+    """Return the znode's version from the reply to a GET_DATA."""
     at += 4 + len(unpack_node(data, at)[0]) + 32  # behind the data, two zxids and two times
     return int.from_bytes(data[at : at + 4], signed=True)
 
 
 def unpack_zxids(data: bytes, at: int) -> tuple[int, int]:
-    """Return the transactions that created a node and last wrote it from the reply to a GET_DATA."""
+    """Return the czxid and the mzxid from the reply to a GET_DATA."""
     return _ZXIDS.unpack_from(data, at + 4 + len(unpack_node(data, at)[0]))
 
 
@@ -184,20 +202,22 @@ def unpack_node(data: bytes, at: int) -> tuple[bytes, int]:
 @lru_cache(maxsize=4)
 def unpack_children(data: bytes, at: int) -> Sequence[str]:
     """Return the names from the reply to a GET_CHILDREN."""
-    found = []
+    names = []
     count = _INT.unpack_from(data, at)[0]
     at = at + 4
     for _ in range(count):
         name, at = _text(data, at)
-        found.append(name)
-    return tuple(found)
+        names.append(name)
+    return tuple(names)
 
 
 def unpack_event(data: bytes, at: int) -> tuple[int, str]:
     """Return the kind and the path of a watch event."""
+    # The session's state, of 4 bytes, stands between the kind and the path.
     return _INT.unpack_from(data, at)[0], _text(data, at + 8)[0]
 
 
-def _text(data: bytes, at: int) -> tuple[str, int]:
-    end = at + 4 + _INT.unpack_from(data, at)[0]
-    return data[at + 4 : end].decode(), end
+def _text(data: bytes, offset: int) -> tuple[str, int]:
+    """Return the text at `offset`, and the offset behind it."""
+    end = offset + 4 + _INT.unpack_from(data, offset)[0]
+    return data[offset + 4 : end].decode(), end

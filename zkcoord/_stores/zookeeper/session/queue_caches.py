@@ -1,15 +1,20 @@
 """
-Lists long queues of semaphores and read/write locks for the waiters of a session, from a copy; see
-`rules/queue_cache.py`.
+Lists long queues of semaphores and read/write locks from a cache, so that a session's waiters need not each
+read them.
 
-All of this runs on the service thread, which gets replies and watch events in the server's order. A *round* serves the
-waiters that have asked since the last one began:
+A *queue* is the children of a lock's directory, and each *member* in it is the znode of one holder or waiter.
+A `QueueCache` holds the names from one list. It drops members as they are deleted, and the directory's stat
+shows whether it is still current.
 
-1. Watch their members, and those ahead of them. Each member is watched once.
-2. Read the directory's stat. If the copy is current, answer from it.
-3. Otherwise list the directory, which gives a new copy. So does a round that would have to watch many members.
+All of this runs on the session's service thread, which gets replies and watch events in the server's order. A
+*round* serves the waiters that have requested a list since the last round began:
 
-After any error, each waiter sends its own requests, which report it.
+1. Watch their members, and the members ahead of them. Each member is watched once.
+2. Read the directory's stat. If the cache is current, reply from it.
+3. Otherwise list the directory, which gives a new cache. So does a round that would have to watch many
+   members.
+
+After any error, each waiter's own requests are sent, which report the error to it.
 """
 
 from functools import partial
@@ -32,16 +37,20 @@ from zkcoord._stores.zookeeper.session.connection import (
 from zkcoord._stores.zookeeper.session.join_limit import LocalContenders
 from zkcoord._stores.zookeeper.session.state import SessionState
 
-#: To watch a member costs as much as so many names in a list.
+#: To watch one member costs as much as this number of names in a list.
 _NAMES_FOR_A_WATCH = 10
 
-#: Other sessions can outdate each copy. After so many lists in a row, the waiters send some of their own again.
+#: Other sessions can outdate each new cache. After this number of misses in a row, the waiters bypass the
+#: cache for some lists.
 _MISSES = 3
+#: The most lists for which they bypass it at a time.
 _LONGEST_REST = 32
 
 
 class CacheUser(Protocol):
-    """What is needed here of an acquire's `queue_requests.QueueRequests`."""
+    """
+    The part of an acquire's `queue_requests.QueueRequests` that this file needs. It stands for the waiter.
+    """
 
     spec: Spec
     directories: list[str]
@@ -52,13 +61,16 @@ class CacheUser(Protocol):
 
 class ListRequest(NamedTuple):
     """
-    A waiter's wish for a list.
+    A waiter's request for a list of its queue.
 
     Attributes:
-        name: its member.
-        is_watched: it also wants `ChildrenChanged` when a member ahead goes.
-        requests: its own way to get the same.
-        connections: the number of the connection on which it has asked.
+        queue_requests: the waiter.
+        local_contenders: what the session's acquires of this lock share.
+        prefix: the name of the waiter's member without the sequence number, which identifies its attempt.
+        name: the whole name of the waiter's member.
+        is_watched: whether the waiter also wants `ChildrenChanged` when a member ahead is deleted.
+        requests: the requests that get the same list from the server, if the cache cannot.
+        connection_count: the number of the connection on which the waiter has made this request.
     """
 
     queue_requests: CacheUser
@@ -71,7 +83,7 @@ class ListRequest(NamedTuple):
 
 
 class QueueCaches:
-    """The queues for which acquires of one session have asked, until the last of them has ended."""
+    """The cached queues of one session. Each is kept until the last acquire that has used it has ended."""
 
     def __init__(self, session: SessionConnection, tables: SessionState) -> None:
         self._session = session
@@ -79,14 +91,17 @@ class QueueCaches:
         self._queues: dict[tuple[str, bool], _CachedQueue] = {}
 
     def request_list(self, question: ListRequest) -> None:
-        """Send the waiter its `Listed`."""
+        """
+        Have a `ChildrenListed` event, or the replies to the waiter's own requests, put into the waiter's
+        mailbox.
+        """
         key = _key(question.queue_requests)
         if key not in self._queues:
             self._queues[key] = _CachedQueue(self._session, self._tables, *key)
         self._queues[key].ask(question)
 
     def forget_acquire(self, places: CacheUser) -> None:
-        """Forget an acquire that has ended."""
+        """Forget an acquire that has ended. If it was the last user of its queue's cache, drop the cache."""
         if queue := self._queues.get(_key(places)):
             queue.users.pop(places, None)
             queue.watchers.pop(places, None)
@@ -96,16 +111,17 @@ class QueueCaches:
 
 
 def _key(places: CacheUser) -> tuple[str, bool]:
+    """Return the key of a waiter's cache: the directory, and whether the lock is a semaphore."""
     return places.directories[0], bool(places.spec.rule.weight)
 
 
 class _CachedQueue:
     """
-    The rounds for one directory.
+    Keeps the cache of one directory, and runs its rounds, one at a time.
 
     Attributes:
-        users: the acquires that have asked, and have not ended.
-        watchers: those that wait for `ChildrenChanged`.
+        users: the acquires that have requested a list, and have not ended.
+        watchers: the users that wait for `ChildrenChanged`.
     """
 
     def __init__(
@@ -116,24 +132,25 @@ class _CachedQueue:
         self._session = session
         self._tables = tables
         self._directory = directory
-        self._has_limit = has_limit
-        self._connections = session.connection_count
+        self._has_limit = has_limit  # whether the lock is a semaphore
+        self._connections = session.connection_count  # of the cache and its watches
         self._mirror: QueueCache | None = None
-        self._watched: dict[str, WatchCallback] = {}
-        self._round: list[ListRequest] = []
-        self._later: list[ListRequest] = []
-        self._misses = 0
+        self._watched: dict[str, WatchCallback] = {}  # by the names of the watched members
+        self._round: list[ListRequest] = []  # the requests of the running round, in the queue's order
+        self._later: list[ListRequest] = []  # the requests for the next round
+        self._misses = 0  # how many rounds in a row have had to list the directory
 
     def ask(self, question: ListRequest) -> None:
+        """Add a request to the next round, and begin that round unless one is running."""
         self.users[question.queue_requests] = None
         self._later.append(question)
         if not self._round:
             self._begin()
 
     def forget(self) -> None:
-        """Drop the copy and its watches."""
-        for name, fired in self._watched.items():
-            self._session.unwatch(f"{self._directory}/{name}", fired)
+        """Drop the cache and its watches, and notify `watchers`, which would otherwise miss a change."""
+        for name, on_event in self._watched.items():
+            self._session.unwatch(f"{self._directory}/{name}", on_event)
         self._watched = {}
         self._mirror = None
         self._tell()
@@ -141,137 +158,167 @@ class _CachedQueue:
     # --- a round
 
     def _begin(self) -> None:
-        asking = (one for one in self._later if one.queue_requests in self.users)
-        self._round = sorted(asking, key=lambda one: sequence_of(one.name))
+        """
+        Begin a round for the waiting requests, if there are any: check the cache if that is cheap, or else
+        list.
+        """
+        requests = (request for request in self._later if request.queue_requests in self.users)
+        self._round = sorted(requests, key=lambda request: sequence_of(request.name))
         self._later = []
         if not self._round:
             return
         if self._connections != self._session.connection_count:
             self._connections = self._session.connection_count
             self.forget()
-        mine = [one.name for one in self._round]
-        mirror = self._mirror
-        if mirror is not None and mirror.add_own_members(mine):
-            ahead = [name for name in mirror.up_to(mine[-1]) if name not in self._watched]
-            if _NAMES_FOR_A_WATCH * sum(map(self._is_foreign, ahead)) <= len(mirror):
-                stat: Request = protocol.EXISTS, protocol.pack_read(self._directory), self._counted, None
-                self._send([*map(self._watch, ahead), stat])
+        own_names = [request.name for request in self._round]
+        cache = self._mirror
+        if cache is not None and cache.add_own_members(own_names):
+            unwatched = [name for name in cache.up_to(own_names[-1]) if name not in self._watched]
+            if _NAMES_FOR_A_WATCH * sum(map(self._is_foreign, unwatched)) <= len(cache):
+                read_stat: Request = protocol.EXISTS, protocol.pack_read(self._directory), self._counted, None
+                self._send([*map(self._watch, unwatched), read_stat])
                 return
         self._list()
 
     def _is_foreign(self, name: str) -> bool:
+        """Return whether a member belongs to no acquire or hold of this session."""
         path = f"{self._directory}/{name}"
         return path[:-SEQUENCE_DIGITS] not in self._tables.pending_creates and path not in self._tables.holds
 
     def _counted(self, code: int, data: bytes, at: int) -> None:
-        mirror = self._mirror
-        if code or mirror is None:
+        """
+        Handle the directory's stat: end the round from the cache if that is current, or else list the
+        directory.
+        """
+        cache = self._mirror
+        if code or cache is None:
             self._end_round(None)
             return
         stat = protocol.unpack_directory_stat(data, at)
-        if mirror.is_current(stat, [one.name for one in self._round]):
+        if cache.is_current(stat, [request.name for request in self._round]):
             self._misses = 0
-            self._end_round(mirror, stat.children)
+            self._end_round(cache, stat.children)
         else:
             self._list()
 
     def _list(self) -> None:
-        """Get a new copy. The stat of the list shows whether the limit is still the same."""
+        """
+        Read the directory's data and children, make a new cache of them, and end the round.
+
+        The stat in the list's reply shows whether the limit in the data is still the same. There is no cache
+        if it is not, if the directory may be a job, or if its data do not fit the kind of lock.
+        """
         self._misses += 1
         if not self._misses % _MISSES:
             self._round[0].local_contenders.uncached_lists_left = min(self._misses, _LONGEST_REST)
         limit = None
-        written = None
+        data_zxid = None
 
-        def read_limit(code: int, data: bytes, at: int) -> None:
-            nonlocal limit, written
+        def on_data(code: int, data: bytes, at: int) -> None:
+            nonlocal limit, data_zxid
             if not code:
                 limit = decode_limit(protocol.unpack_node(data, at)[0])
-                written = protocol.unpack_zxids(data, at)[1]
+                data_zxid = protocol.unpack_zxids(data, at)[1]
 
-        def listed(code: int, data: bytes, at: int) -> None:
+        def on_children(code: int, data: bytes, at: int) -> None:
             children = () if code else protocol.unpack_children(data, at)
             self._mirror = None
             if not code and JOB_LOCK_NAME not in children and bool(limit) == self._has_limit:
                 stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, at))
-                if stat.data_zxid == written:
+                if stat.data_zxid == data_zxid:
                     self._mirror = QueueCache(children, stat, limit or None)
             self._end_round(self._mirror, len(children))
 
-        # From now on: the event of an older watch, ahead of the reply, takes this one out of the session's table.
+        # Register the watchers now, not with the reply: the event of an older watch can arrive ahead of the
+        # reply, and takes the new watch out of the session's table.
         watchers = {
-            one.queue_requests: None
-            for one in self._round
-            if one.is_watched and one.queue_requests in self.users
+            request.queue_requests: None
+            for request in self._round
+            if request.is_watched and request.queue_requests in self.users
         }
         self.watchers |= watchers
         is_watched = bool(watchers)
         watch = (children_key(self._directory), self._tell) if is_watched else None
-        data: Request = protocol.GET_DATA, protocol.pack_read(self._directory), read_limit, None
+        data: Request = protocol.GET_DATA, protocol.pack_read(self._directory), on_data, None
         self._send(
             [
                 data,
                 (
                     protocol.GET_CHILDREN2,
                     protocol.pack_read(self._directory, is_watched=is_watched),
-                    listed,
+                    on_children,
                     watch,
                 ),
             ]
         )
 
-    def _end_round(self, mirror: QueueCache | None, count: int = 0) -> None:
-        """Answer from a copy of `count` children; without one, send each waiter's own requests."""
-        children = () if mirror is None else mirror.children(self._round[-1].name, count)
-        for one in self._round:
-            places = one.queue_requests
-            if places not in self.users:
+    def _end_round(self, cache: QueueCache | None, count: int = 0) -> None:
+        """
+        Send each waiter of the round its list from `cache`, and begin the next round.
+
+        `count` is the number of all children. Without a cache, or after a reconnect, send each waiter's own
+        requests.
+        """
+        children = () if cache is None else cache.children(self._round[-1].name, count)
+        for request in self._round:
+            queue_requests = request.queue_requests
+            if queue_requests not in self.users:
                 continue
-            if mirror is None or self._connections != self._session.connection_count:
-                self._session.send_requests(places.mailbox, one.requests)
+            if cache is None or self._connections != self._session.connection_count:
+                self._session.send_requests(queue_requests.mailbox, request.requests)
                 continue
-            if one.is_watched:
-                self.watchers[places] = None
-            listed = m.ChildrenListed(one.prefix, 0, children, mirror.limit, one.is_watched, count)
-            places.mailbox.put((places.on_cached_list, listed, mirror.data_zxid, one.connection_count))
+            if request.is_watched:
+                self.watchers[queue_requests] = None
+            listed = m.ChildrenListed(request.prefix, 0, children, cache.limit, request.is_watched, count)
+            queue_requests.mailbox.put(
+                (queue_requests.on_cached_list, listed, cache.data_zxid, request.connection_count)
+            )
         self._begin()
 
     def _send(self, requests: list[Request]) -> None:
+        """Send requests whose replies come to the service thread, unless all users have ended."""
         if self.users:
             self._session.send_requests(self._session.inbox, requests)
 
     # --- watches
 
     def _watch(self, name: str) -> Request:
-        """Not with ``exists``, which would leave a watch on a member that is gone."""
+        """Return a request that watches a member. ``exists`` would leave a watch on a member that is gone."""
         path = f"{self._directory}/{name}"
-        fired = self._watched.setdefault(name, partial(self._fired, name))
+        on_event = self._watched.setdefault(name, partial(self._fired, name))
         return (
             protocol.GET_DATA,
             protocol.pack_read(path, is_watched=True),
             partial(self._looked, name),
-            (path, fired),
+            (path, on_event),
         )
 
     def _looked(self, name: str, code: int, data: bytes, at: int) -> None:
+        """
+        Handle the reply to the request that watches a member. After an error, the cache cannot be kept
+        current.
+        """
         if code == protocol.NO_NODE:
             self._gone(name)
         elif code:
             self.forget()
 
     def _fired(self, name: str, kind: int, *_: object) -> None:
+        """Handle a member's watch event: remove a deleted member, or else watch it again."""
         if kind == protocol.DELETED:
             self._gone(name)
         elif name in self._watched:
             self._send([self._watch(name)])
 
     def _gone(self, name: str) -> None:
+        """Remove a deleted member from the cache, and notify `watchers`."""
         self._watched.pop(name, None)
         if self._mirror is not None:
             self._mirror.remove(name)
         self._tell()
 
     def _tell(self, *_: object) -> None:
+        """Send `ChildrenChanged` to all `watchers`, and forget them: like a watch, it fires once."""
         watchers, self.watchers = self.watchers, {}
-        for places in watchers:
-            places.mailbox.put((event_itself, m.ChildrenChanged(), None, None))
+        for queue_requests in watchers:
+            queue_requests.mailbox.put((event_itself, m.ChildrenChanged(), None, None))

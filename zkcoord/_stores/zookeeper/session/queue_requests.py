@@ -1,11 +1,21 @@
 """
-The requests of one acquire about its directories and its own members, and the events that their replies mean.
+Builds the requests of one acquire about its locks' directories and its own members, and turns their replies
+into events.
 
-Directories are container nodes, which the server deletes when they have been empty for a while. So locks that are used
-only once leave nothing behind. On servers without them, they are persistent nodes. A missing chroot is also created, as
-a persistent node, since it belongs to the application.
+A lock's *directory* is the znode at its path. A *member* is the ephemeral child of one holder or waiter, and
+the members form the lock's *queue*. A member's name is a unique *prefix* and a sequence number. A multi-lock
+joins several queues, which `queue_index` numbers. The *events* are the input of the acquire's state machine.
 
-The creates of directories that may be missing travel in front of the member's create, which shows whether they worked.
+A `Request` is (operation, packed body, callback, watch). The acquire calls the callback with the reply's
+error code (0 = success), the received bytes, and the offset of the body in them. The callback returns an
+event, or None if there is nothing to act on.
+
+Directories are container nodes, which the server deletes when they have been empty for a while. So locks that
+are used only once leave nothing behind. On servers without containers, directories are persistent nodes. A
+missing chroot is also created, as a persistent node, since it belongs to the application.
+
+The creates of directories that may be missing are sent in front of the member's create, which shows whether
+they worked.
 """
 
 import weakref
@@ -52,13 +62,16 @@ from zkcoord._stores.zookeeper.session.protocol import EPHEMERAL_SEQUENTIAL
 from zkcoord._stores.zookeeper.session.session import ZkSession
 from zkcoord.errors import ConfigError, SessionFullError
 
-#: Yields kazoo's request records one by one, and is sent the answer and the error of each, one of which is None.
+#: A generator that yields kazoo's request records one by one. For each, it is sent the result and the error,
+#: one of which is None.
 type Requests[T] = Generator[Any, tuple[Any, Exception | None], T]
 
-#: Ends the data of a semaphore's member that will tell of its grant; see `rules.relay`.
+#: Ends the data of a semaphore's member whose owner promises to wake the waiter behind when it gets its
+#: permits.
 WILL_NOTIFY_SUFFIX = b',"tells":true}'
 
-#: What a create in a transaction takes at most beside its `size_of`, data and ACL, with its share of the headers.
+#: The most bytes that a create in a transaction needs in addition to its path (`size_of`), data and ACL,
+#: including its share of the headers.
 _FRAMING_BYTES = 16
 
 _OVERLOADED = frozenset(error.code for error in OVERLOAD_ERRORS)
@@ -70,18 +83,19 @@ _LONGEST_PAUSE_S = 1.0
 
 class QueueRequests:
     """
-    The queues that one acquire joins. Only the thread or task of that acquire may use it.
+    The requests of one acquire. Only the thread or task of that acquire may use this object.
 
     Attributes:
-        acl: for members, and for directories that are created here.
+        acl: the ACL of the members and directories that are created here.
         directories: the full path of each queue's directory on the server.
-        names: path prefixes, without the sequence number, of members that may be on the server.
-        watched: the callbacks for watch events, by path.
-        data: those of its members.
-        resumes_at: the end of a pause for an overloaded server.
-        limit: a semaphore's limit at the last list, and the transaction that has written it.
-        is_mirrored: whether it has asked `ZkSession.queue_caches` for a list.
-        put_off: a list for which that needs the name of the new member.
+        member_prefixes: the full paths, without sequence numbers, of own members that may be on the server.
+        watch_callbacks: the callbacks of the acquire's watches, by path.
+        data: the data of the acquire's members.
+        resumes_at: the time at which to repeat requests that the server has refused; None if there is no
+            pause.
+        limit: a semaphore's limit at the last list, and the zxid of the transaction that has written it.
+        uses_queue_cache: whether the acquire has requested a list from `ZkSession.queue_caches`.
+        deferred_list: a list command that waits for the name of the new member, which that cache needs.
     """
 
     uses_queue_cache = False
@@ -100,15 +114,15 @@ class QueueRequests:
         self.resumes_at: float | None = None
         self.limit: tuple[int | None, int] = None, 0
         self._pause_s = _FIRST_PAUSE_S
-        self._changed: WatchCallback | None = None
-        self._has_missed = False  # whether a directory was missing in spite of the guess
+        self._changed: WatchCallback | None = None  # the one callback for watches on a semaphore's children
+        self._has_missed = False  # whether a member's create has found a directory missing
 
     @property
     def acquire(self) -> BaseAcquire:
         """The acquire, which owns this object."""
-        attempt = self._attempt()
-        assert attempt is not None
-        return attempt
+        acquire = self._attempt()
+        assert acquire is not None
+        return acquire
 
     def path_of(self, place: int, name: str) -> str:
         """Return the full path of a member; with an empty name, that of the directory."""
@@ -117,46 +131,60 @@ class QueueRequests:
     # --- the acquire's own members
 
     def create(self, prefix: str, number: str, others: tuple[str, ...]) -> list[Request]:
-        """Return the requests that create a member. For several places, send a transaction instead."""
-        attempt = self.acquire
-        bare = self.spec.identifier
-        data = identity.encode(attempt.owner, self.spec.label) if bare is None else bare
-        if self.spec.rule.weight and bare is None and any(one.perms & Permissions.WRITE for one in self.acl):
+        """
+        Return the requests that create a member, preceded by the creates of directories that may be missing.
+
+        For a multi-lock, send a transaction instead, and return no requests. If the create exceeds a size
+        limit, post a `Stop` to the acquire, and return no requests.
+
+        Args:
+            prefix: the member's name in the first queue, without the sequence number.
+            number: the sequence number to use; empty if the server is to choose it.
+            others: the prefixes in a multi-lock's other queues.
+        """
+        acquire = self.acquire
+        identifier = self.spec.identifier
+        data = identity.encode(acquire.owner, self.spec.label) if identifier is None else identifier
+        if (
+            self.spec.rule.weight
+            and identifier is None
+            and any(entry.perms & Permissions.WRITE for entry in self.acl)
+        ):
             data = data[:-1] + WILL_NOTIFY_SUFFIX
         self.data = data
         paths = [self.path_of(0, prefix)]
         if others:
-            paths += [self.path_of(place, name) for place, name in enumerate(others, 1)]
+            paths += [self.path_of(queue_index, name) for queue_index, name in enumerate(others, 1)]
             creates = [Create(path, data, list(self.acl), EPHEMERAL_SEQUENTIAL) for path in paths]
             try:
                 self.session.budget.check_record(creates)
             except ConfigError as too_large:
-                attempt.post(self.on_refused(self.spec.path, too_large))
+                acquire.post(self.on_refused(self.spec.path, too_large))
                 return []
-        is_again = bool(self.member_prefixes)
-        for (
-            path
-        ) in self.member_prefixes:  # of earlier tries: gone or being deleted, so they must not count twice
+        is_retry = bool(self.member_prefixes)
+        # The members of earlier attempts are gone or being deleted, so the budget must not count them again.
+        for path in self.member_prefixes:
             self.session.state.pending_creates.pop(path, None)
-        self.member_prefixes += (
-            paths  # before the request is sent, so that an interrupted create is cleaned up
-        )
+        # Record the paths before the request is sent, so that an interrupted create is cleaned up.
+        self.member_prefixes += paths
         for path in paths:
-            self.session.state.pending_creates[path] = attempt
+            self.session.state.pending_creates[path] = acquire
         budget = self.session.budget
         size = size_of(paths, SEQUENCE_DIGITS)
-        if is_again:  # a waiter keeps its room, for example in a new session
+        if is_retry:  # a waiter keeps its share of the budget, for example in a new session
             budget.ledger.spend(size)
         elif error := budget.error_if_full(self.spec.path, size):
             if cause := explain_full_session(self.session.service):
                 error.add_note(cause)
-            attempt.post(self.not_created(prefix, paths, error))
+            acquire.post(self.not_created(prefix, paths, error))
             return []
         if others:
             # A transaction that is too large would leave containers without a first child, which are never removed.
-            each = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
-            if size + len(paths) * each < DEFAULT_MAX_REQUEST_BYTES and (guesses := self._guesses()):
-                self.session.send_requests(self.mailbox, guesses)
+            bytes_per_create = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
+            if size + len(paths) * bytes_per_create < DEFAULT_MAX_REQUEST_BYTES and (
+                directory_creates := self._guesses()
+            ):
+                self.session.send_requests(self.mailbox, directory_creates)
             self.send(self.create_all(prefix, paths, creates))
             return []
         flags = protocol.EPHEMERAL if number else protocol.EPHEMERAL_SEQUENTIAL
@@ -174,6 +202,7 @@ class QueueRequests:
     def _created(
         self, operation: int, prefix: str, paths: list[str], code: int, data: bytes, at: int
     ) -> m.Event | None:
+        """Return the event for the reply to a member's create: `Created`, unless it has failed."""
         has_stat = operation == protocol.CREATE2
         if code == protocol.UNIMPLEMENTED and operation in self.session.operations.unsupported:
             self.resumes_at = now()  # recover as after a lost connection, then with a plain create
@@ -186,7 +215,9 @@ class QueueRequests:
         return m.Created(prefix, (m.MemberNode(self.spec.path, path.rpartition("/")[2], czxid, session),))
 
     def not_created(self, prefix: str, paths: list[str], error: Exception) -> m.Event | None:
-        """Return the event for a failed create of members with these paths."""
+        """
+        Return the event for a failed create of members with these paths; None if the acquire recovers later.
+        """
         if isinstance(error, (*NOT_APPLIED_ERRORS, SessionFullError)):  # there is nothing to clean up
             self.member_prefixes = [path for path in self.member_prefixes if path not in paths]
             for path in paths:
@@ -196,6 +227,10 @@ class QueueRequests:
         return self.on_refused(self.spec.path, with_denied_znode(error, self.directories[0], "CREATE"))
 
     def on_own_stat(self, place: int, name: str, code: int, data: bytes, at: int) -> m.Event | None:
+        """
+        Return the event for the reply to a read of the own member's stat. Its node is None if the member is
+        gone.
+        """
         directory = self.spec.queues[place][0]
         if code and code != protocol.NO_NODE:
             return self.on_refused(f"{directory}/{name}", EXCEPTIONS[code]())
@@ -206,18 +241,22 @@ class QueueRequests:
     # --- the directories
 
     def _uses_containers(self) -> bool:
+        """Return whether new directories are to be container nodes, rather than persistent nodes."""
         is_kazoos = self.spec.identifier is not None  # kazoo's locks fail if their directory vanishes
         return not is_kazoos and protocol.CREATE_CONTAINER not in self.session.operations.unsupported
 
     def _guesses(self) -> list[Request]:
-        """Return the creates of the directories that may be missing."""
+        """
+        Return the creates of the directories that may be missing, parents first. A semaphore's contains its
+        limit.
+        """
         session = self.session
         rule = self.spec.rule
         requests = []
         if rule.weight and rule.limit is None:
             return []  # a new semaphore needs a limit
         for directory in self.directories:
-            for path, pause_s in session.directories.possibly_missing(directory, now()):
+            for path, unused_s in session.directories.possibly_missing(directory, now()):
                 data = encode_limit(rule.limit) if rule.limit and path == directory else b""
                 operation = protocol.CREATE_CONTAINER
                 flags = protocol.CONTAINER
@@ -226,11 +265,16 @@ class QueueRequests:
                     flags = protocol.PERSISTENT
                 body = protocol.pack_create(path, data, protocol.pack_acl(self.acl), flags)
                 requests.append(
-                    session.probing_request(operation, body, partial(self._guessed, path, flags, pause_s))
+                    session.probing_request(operation, body, partial(self._guessed, path, flags, unused_s))
                 )
         return requests
 
     def _guessed(self, path: str, flags: int, pause_s: float, code: int, data: bytes, at: int) -> None:
+        """
+        Learn from the reply to a directory's create whether later acquires need to send that create.
+
+        `unused_s` is for how long this client had not used the directory.
+        """
         if flags == protocol.PERSISTENT or code == protocol.NO_AUTH:  # another create would be of no use
             self.session.directories.record_survival(path, LASTING_S)
             if not code:
@@ -241,7 +285,7 @@ class QueueRequests:
             self.session.directories.record_container(path, protocol.unpack_created_zxid(data, at))
 
     def list_queue(self, prefix: str, place: int) -> list[Request]:
-        """Return the requests for a place's children and, for a semaphore, its limit."""
+        """Return the requests that read a queue's members and, for a semaphore, its limit."""
         path = self.directories[place]
         listing = _Listing(self, prefix, place)
         requests: list[Request] = [(protocol.GET_CHILDREN, protocol.pack_read(path), listing.listed, None)]
@@ -252,23 +296,29 @@ class QueueRequests:
         return requests
 
     def list_again(self, prefix: str, is_watched: bool) -> Request:
-        """Return the one request that lists a semaphore again. Its stat shows whether the limit is still the same."""
+        """
+        Return a single request that lists a semaphore's members again. `is_watched` also watches the
+        children.
+
+        The stat in the reply shows whether the limit is still the same. If not, members and limit are read
+        again.
+        """
         path = self.directories[0]
         session = self.session
-        connections = session.connection_count
+        connection_count = session.connection_count
 
-        def listed(code: int, data: bytes, at: int) -> m.Event | None:
-            if connections != session.connection_count or code == protocol.CONNECTION_LOSS:
-                return None  # an `Connected` follows
+        def on_reply(code: int, data: bytes, at: int) -> m.Event | None:
+            if connection_count != session.connection_count or code == protocol.CONNECTION_LOSS:
+                return None  # a `Connected` follows
             if code and code != protocol.NO_NODE:
                 return self.on_refused(self.spec.path, EXCEPTIONS[code]())
-            limit, written = self.limit
+            limit, data_zxid = self.limit
             if (
                 not code
                 and protocol.unpack_directory_stat(
                     data, protocol.stat_offset_after_children(data, at)
                 ).data_zxid
-                == written
+                == data_zxid
             ):
                 return m.ChildrenListed(prefix, 0, protocol.unpack_children(data, at), limit, is_watched)
             session.send_requests(self.mailbox, self.list_queue(prefix, 0))
@@ -278,19 +328,28 @@ class QueueRequests:
         if is_watched:
             self._changed = self._changed or (lambda *_: m.ChildrenChanged())
             watch = children_key(path), self._changed
-        return protocol.GET_CHILDREN2, protocol.pack_read(path, is_watched=is_watched), listed, watch
+        return protocol.GET_CHILDREN2, protocol.pack_read(path, is_watched=is_watched), on_reply, watch
 
     def on_cached_list(self, listed: m.ChildrenListed, written: int, connections: int) -> m.Event | None:
-        """Take a list from the session's copy, whose limit the transaction `written` has stored."""
+        """
+        Return a list that has come from the session's cache, and record its limit; None if it is of an old
+        connection.
+
+        `written` is the zxid of the transaction that has stored the limit.
+        """
         if connections != self.session.connection_count:
-            return None  # an `Connected` follows
+            return None  # a `Connected` follows
         if listed.limit:
             self.session.limits.remember(self.spec.path, listed.limit)
         self.limit = listed.limit, written
         return listed
 
     def notify_successor(self, name: str) -> Request:
-        """Return the write that wakes the waiter behind, unless another client's write has done so."""
+        """
+        Return a write to the own member `name`, which wakes the semaphore's waiter that watches it.
+
+        The write expects version 0, so it fails if another client's write has already woken that waiter.
+        """
         return (
             protocol.SET_DATA,
             protocol.pack_set_data(self.path_of(0, name), self.data, 0),
@@ -299,11 +358,19 @@ class QueueRequests:
         )
 
     def on_synced(self, code: int, data: bytes, at: int) -> m.Event | None:
-        """Pause if the server was overloaded: the list that follows may be outdated."""
+        """
+        Handle the reply to a sync with the leader. Pause if the server was overloaded: the next list may be
+        outdated.
+        """
         return self.on_refused(self.spec.path, EXCEPTIONS[code]()) if code in _OVERLOADED else None
 
     def on_refused(self, path: str, error: Exception) -> m.Event | None:
-        """Return the event for an error: `Stop`, or None after a lost connection or when the server is overloaded."""
+        """
+        Return `Stop` for an error that ends the acquire.
+
+        Return None after a lost connection. Also return None if the server is overloaded, and set
+        `resumes_at`.
+        """
         if isinstance(error, NO_REPLY_ERRORS):
             return None
         if not isinstance(error, OVERLOAD_ERRORS):
@@ -318,20 +385,26 @@ class QueueRequests:
     def send(self, requests: Requests[Event | None]) -> None:
         """Send the requests one after another, and post the event that they return to the acquire."""
 
-        def go_on(*answer: Any) -> None:
+        def advance(*reply: Any) -> None:
             try:
-                request = requests.send(answer) if answer else next(requests)
-            except StopIteration as ended:
-                self.acquire.post(ended.value)
+                request = requests.send(reply) if reply else next(requests)
+            except StopIteration as stop:
+                self.acquire.post(stop.value)
             else:
-                self.session.submit(self.mailbox, request, go_on)
+                self.session.submit(self.mailbox, request, advance)
 
-        go_on()
+        advance()
 
     def withdraw(self, command: m.Withdraw) -> Requests[Event | None]:
-        """Delete the members of a try if its blockers still exist."""
+        """
+        Delete the members of a non-blocking acquire, but only if the members that block it still exist.
+
+        Return `Withdrawn`, which says whether they were deleted, or the event for an error.
+        """
         checks = [CheckVersion(self.path_of(command.queue_index, name), -1) for name in command.blockers]
-        deletes = [Delete(self.path_of(place, node.name), -1) for place, node in enumerate(command.nodes)]
+        deletes = [
+            Delete(self.path_of(queue_index, node.name), -1) for queue_index, node in enumerate(command.nodes)
+        ]
         results, error = yield Transaction([*checks, *deletes])
         failure = transaction_error_of(results or ()) or error
         if failure is None or isinstance(failure, NoNodeError):
@@ -339,37 +412,48 @@ class QueueRequests:
         return self.on_refused(self.spec.path, failure)
 
     def trigger_watches(self, place: int) -> Requests[Event | None]:
-        """Create and delete a child in one transaction, so that no list shows it."""
+        """
+        Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows
+        it.
+        """
         path = self.path_of(place, "zkcoord-knock")
         yield Transaction([Create(path, b"", list(self.acl), 0), Delete(path, -1)])
         return None
 
     def make_parents(self) -> Requests[Event | None]:
-        """Create the missing directories: at first with the next member; then one by one, to see errors."""
+        """
+        Have the missing directories created, and return `ParentsMade`, or the event for an error.
+
+        The first call only forgets that they exist, so their creates are sent with the next member's. Later
+        calls create them one by one, to see the errors.
+        """
         if not self._has_missed:
             self._has_missed = True
             for path in self.directories:
                 self.session.directories.forget(path)
             return ParentsMade()
-        for place, (directory, rule) in enumerate(self.spec.queues):
+        for queue_index, (directory, rule) in enumerate(self.spec.queues):
             data = None if rule.limit is None else encode_limit(rule.limit)
-            error = yield from self._make(self.directories[place], data)
+            error = yield from self._make(self.directories[queue_index], data)
             if error is not None:
                 return self.on_refused(directory, error)
         return ParentsMade()
 
     def _make(self, path: str, data: bytes | None = None) -> Requests[Exception | None]:
         """
-        Create a directory, and its parents if they are missing. With data, it is a persistent node. Return the error.
+        Create a directory, and its parents if they are missing. Return the error; None if the directory now
+        exists.
+
+        With `data`, the directory is a persistent node.
         """
         session = self.session
         has_containers = self._uses_containers()
         while True:
             is_container = len(path) > len(session.chroot) and has_containers and data is None
             create, flags = (CreateContainer, CreateContainer.FLAGS) if is_container else (Create, 0)
-            made, error = yield create(path, data or b"", list(self.acl), flags)
+            result, error = yield create(path, data or b"", list(self.acl), flags)
             if error is None and is_container:
-                session.directories.record_container(path, made[1].czxid)
+                session.directories.record_container(path, result[1].czxid)
             elif error is None:
                 session.directories.record_persistent(path)
             if isinstance(error, UnimplementedError) and has_containers:
@@ -387,10 +471,10 @@ class QueueRequests:
 
     def create_all(self, prefix: str, paths: list[str], creates: list[Create]) -> Requests[Event | None]:
         """
-        Create the members of all places in one transaction. All queues then have the multi-locks in the same order,
-        so that these cannot deadlock.
+        Create a multi-lock's members in one transaction, and return `Created`, or the event for an error.
 
-        The stats are read afterwards, since kazoo cannot parse the reply of a Create2 in a transaction.
+        All queues then have the multi-locks in the same order, so that multi-locks cannot deadlock. The stats
+        are read afterwards, since kazoo cannot parse the reply of a Create2 in a transaction.
         """
         results, error = yield Transaction(creates)
         failure = transaction_error_of(results or ()) or error
@@ -398,38 +482,41 @@ class QueueRequests:
             if results:
                 with_denied_znode(failure, self.directories[results.index(failure)], "CREATE")
             return self.not_created(prefix, paths, failure)
-        made = zip(self.spec.queues, results, strict=True)
+        queues_and_paths = zip(self.spec.queues, results, strict=True)
         return Created(
-            prefix, tuple([MemberNode(place[0], str(path).rpartition("/")[2]) for place, path in made])
+            prefix,
+            tuple([MemberNode(queue[0], str(path).rpartition("/")[2]) for queue, path in queues_and_paths]),
         )
 
     def record_limit(
         self, members: Sequence[MemberNode], prefix: str, place: int, limit: int
     ) -> Requests[Event | None]:
         """
-        Record a semaphore's limit in its directory, which exists but has no data. The first client to do so wins.
+        Record a semaphore's limit in its directory, which exists but has no data. The first client to do so
+        wins.
 
-        The directory may be a container node, which the server deletes, with the limit, when it has been empty for a
-        while. A client cannot find out which kind it is. So this replaces it by a persistent node, and deletes the own
-        members in the same transaction. If the directory has other members, its ACL is unknown, or the credentials do
-        not suffice, the limit is written into the existing directory.
+        The directory may be a container node, which the server deletes, with the limit, when it has been
+        empty for a while. A client cannot find out which kind it is. So this replaces it by a persistent
+        node, deletes the own `members` in the same transaction, and returns an empty list of children.
+
+        If the directory has other members, its ACL is unknown, or the credentials do not suffice, the limit
+        is written into the existing directory, and the queue is listed again.
         """
         directory = self.spec.queues[place][0]
         path = self.directories[place]
-        found, error = yield GetData(path, None)
-        if found is not None and decode_limit(found[0]) is None:
-            version = found[1].version
-            mine = [self.path_of(place, node.name) for node in members if node.directory == directory]
-            acl, error = yield from self._acl_of(path, mine[0])
+        data_and_stat, error = yield GetData(path, None)
+        if data_and_stat is not None and decode_limit(data_and_stat[0]) is None:
+            version = data_and_stat[1].version
+            own_paths = [self.path_of(place, node.name) for node in members if node.directory == directory]
+            acl, error = yield from self._acl_of(path, own_paths[0])
             results: list[Any] | None = None
             if acl is not None:
-                deletes = [*(Delete(member, -1) for member in mine), Delete(path, version)]
+                deletes = [*(Delete(member, -1) for member in own_paths), Delete(path, version)]
                 results, error = yield Transaction([*deletes, Create(path, encode_limit(limit), acl, 0)])
                 if results and transaction_error_of(results) is None:
                     self.session.directories.record_persistent(path)
-                    return ChildrenListed(
-                        prefix, place, ()
-                    )  # the own member is deleted: the acquire starts again
+                    # The own member is deleted, so the acquire starts again.
+                    return ChildrenListed(prefix, place, ())
                 cause = transaction_error_of(results or ())
                 if isinstance(cause, BadVersionError | NoNodeError):
                     error = cause
@@ -443,19 +530,25 @@ class QueueRequests:
 
     def _acl_of(self, path: str, member: str) -> Requests[tuple[list[ACL] | None, Exception | None]]:
         """
-        Return the ACL with which to create a directory again, or None if that is unknown; and the error of a request.
+        Return the ACL with which to create a directory again, or None if that is unknown; and the error of a
+        request.
 
-        To a client without ADMIN, the server shows ``user:x`` in place of each password's hash, and no login matches
-        that. The own ACL has the hashes. It is taken for the directory's if the server shows the same for the own
-        member, where it has also replaced the scheme ``auth``. A different password of the same user goes unnoticed.
+        To a client without ADMIN, the server shows ``user:x`` in place of each password's hash, and no login
+        matches that. This client's own ACL has the hashes. It is assumed to be the directory's if the server
+        shows the same ACL for the own `member`, where it has also replaced the scheme ``auth``. A different
+        password of the same user goes unnoticed.
         """
-        shown, error = yield GetACL(path)
-        if shown is None:
+        directory_reply, error = yield GetACL(path)
+        if directory_reply is None:
             return None, error
-        if not any(one.id.scheme == "digest" and one.id.id.endswith(":x") for one in shown[0]):
-            return shown[0], None
-        own, error = yield GetACL(member)
-        return list(self.acl) if own and sorted(own[0]) == sorted(shown[0]) else None, error
+        if not any(
+            entry.id.scheme == "digest" and entry.id.id.endswith(":x") for entry in directory_reply[0]
+        ):
+            return directory_reply[0], None
+        member_reply, error = yield GetACL(member)
+        return list(self.acl) if member_reply and sorted(member_reply[0]) == sorted(
+            directory_reply[0]
+        ) else None, error
 
 
 class _Listing:
@@ -470,26 +563,37 @@ class _Listing:
         self._children: Sequence[str] | None = None
 
     def listed(self, code: int, data: bytes, at: int) -> m.Event | None:
-        places = self._places
-        path = places.directories[self._place]
-        session = places.session
+        """
+        Return `ChildrenListed` for the reply with the children, or the event for an error.
+
+        Return None if the directory's data must be read first: for a semaphore's limit, or because a child
+        has the name of a job's lock, so that the directory may be a job.
+        """
+        queue_requests = self._places
+        path = queue_requests.directories[self._place]
+        session = queue_requests.session
         session.state.directories_being_listed.pop(path, None)
         if self._connections != session.connection_count:
-            return None  # an outdated answer; an `Connected` follows
+            return None  # an outdated reply; a `Connected` follows
         if code == protocol.NO_NODE:
             return m.ChildrenListed(self._prefix, self._place, None)
         if code:
-            return places.on_refused(self.directory, with_denied_znode(EXCEPTIONS[code](), path, "READ"))
+            return queue_requests.on_refused(
+                self.directory, with_denied_znode(EXCEPTIONS[code](), path, "READ")
+            )
         self._children = protocol.unpack_children(data, at)
         if not self.rule.weight:
             if JOB_LOCK_NAME not in self._children:
                 return m.ChildrenListed(self._prefix, self._place, self._children)
             session.send_requests(
-                places.mailbox, [(protocol.GET_DATA, protocol.pack_read(path), self._read_job, None)]
+                queue_requests.mailbox, [(protocol.GET_DATA, protocol.pack_read(path), self._read_job, None)]
             )
         return None
 
     def read_limit(self, code: int, data: bytes, at: int) -> m.Event | None:
+        """
+        Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed.
+        """
         if self._children is None:
             return None
         if code:
@@ -501,6 +605,9 @@ class _Listing:
         return m.ChildrenListed(self._prefix, self._place, self._children, limit)
 
     def _read_job(self, code: int, data: bytes, at: int) -> m.Event | None:
+        """
+        Stop the acquire if the directory's data show that it is a job; otherwise return `ChildrenListed`.
+        """
         if code or self._connections != self._places.session.connection_count:
             return self.listed(code, data, at)
         if (json_object(protocol.unpack_node(data, at)[0]) or {}).get("recipe") != JOB_RECIPE:

@@ -1,5 +1,11 @@
-"""Finds the waiters of semaphores that have a permit, although no waiter ahead has told them; see
-`rules/semaphore_watches.py`."""
+"""
+Wakes the waiters of semaphores that could have their permits, although no waiter ahead has woken them.
+
+Each holder or waiter has a *member*, a child of the semaphore's directory. A waiter usually watches only the
+waiter ahead, and relies on that one to wake it. But a waiter ahead may be paused or dead. So the session
+checks at intervals whether enough members have been deleted for one of its own waiters to fit within the
+limit.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +21,14 @@ from zkcoord._stores.zookeeper.session.state import SessionState
 
 
 class _Listed(NamedTuple):
-    """What a list has shown: with this limit, no waiter here has a permit before `needed` more children are deleted."""
+    """
+    What the last list of a semaphore's members has shown.
+
+    Attributes:
+        limit: the semaphore's limit.
+        deleted: how many children of the directory had ever been deleted.
+        needed: how many more must be deleted before a waiter of this session can have its permits.
+    """
 
     limit: int
     deleted: int
@@ -24,12 +37,15 @@ class _Listed(NamedTuple):
 
 class StalledWaiterCheck:
     """
-    Reads the stat of each semaphore once for all waiters of a session, and its children only if one may have a permit.
+    Reads the stat of each semaphore once for all waiters of a session, and its children only if a waiter may
+    fit.
 
-    It runs on the service thread, whose `ServiceThread.call_at` is `at`.
+    It runs on the session's service thread. `at` is `ServiceThread.call_at`, which calls a function at a
+    given time, and again at the time that the function returns.
 
     Attributes:
-        is_on: whether it will see a new entry in `SessionState.waiters_relying_on_predecessor`. If not, call `begin`.
+        is_running: whether a new entry in `SessionState.waiters_relying_on_predecessor` will be seen. If not,
+            call `begin`.
     """
 
     def __init__(
@@ -45,45 +61,58 @@ class StalledWaiterCheck:
         self._listed: dict[str, _Listed] = {}
 
     def begin(self) -> None:
-        """Look from time to time, for as long as a waiter relies on others."""
+        """
+        Start the periodic check, unless it is running. It ends when no waiter relies on another any more.
+        """
         if not self.is_running:
             self.is_running = True
             self._at(now() + semaphore_watches.STALLED_CHECK_S, self._look)
 
     def _look(self, moment: float) -> float | None:
-        self.is_running = False  # before the read: a later waiter calls `begin`
+        """
+        Request the stat of each semaphore with such waiters. Return the time of the next check; None if there
+        are none.
+        """
+        self.is_running = False  # before the table is read, so that a later waiter calls `begin`
         limits = {
             directory: limit
             for directory, _, limit in list(self._tables.waiters_relying_on_predecessor.values())
         }
-        self._listed = {path: one for path, one in self._listed.items() if one.limit == limits.get(path)}
+        self._listed = {
+            path: last_list for path, last_list in self._listed.items() if last_list.limit == limits.get(path)
+        }
         for directory, limit in limits.items():
-            counted = partial(self._counted, directory, limit)
+            on_stat = partial(self._counted, directory, limit)
             self._session.send_requests(
-                self._session.inbox, [(protocol.EXISTS, protocol.pack_read(directory), counted, None)]
+                self._session.inbox, [(protocol.EXISTS, protocol.pack_read(directory), on_stat, None)]
             )
         self.is_running = bool(limits)
         return moment + semaphore_watches.STALLED_CHECK_S if limits else None
 
     def _counted(self, directory: str, limit: int, code: int, data: bytes, at: int) -> None:
+        """Handle a directory's stat: list its children, unless too few were deleted since the last list."""
         if code:
             return
         deleted = protocol.unpack_deleted_children(data, at)
-        last = self._listed.get(directory)
-        if last is None or (deleted - last.deleted) % DELETED_COUNT_MODULUS >= last.needed:
-            listed = partial(self._surveyed, directory, limit, deleted)
+        last_list = self._listed.get(directory)
+        if last_list is None or (deleted - last_list.deleted) % DELETED_COUNT_MODULUS >= last_list.needed:
+            on_children = partial(self._surveyed, directory, limit, deleted)
             self._session.send_requests(
-                self._session.inbox, [(protocol.GET_CHILDREN, protocol.pack_read(directory), listed, None)]
+                self._session.inbox,
+                [(protocol.GET_CHILDREN, protocol.pack_read(directory), on_children, None)],
             )
 
     def _surveyed(self, directory: str, limit: int, deleted: int, code: int, data: bytes, at: int) -> None:
+        """
+        Handle a directory's children: wake the waiters that fit, and record how many deletes the others need.
+        """
         if code:
             return
         relying = self._tables.waiters_relying_on_predecessor.copy().items()
         waiters = {name: acquire for acquire, (path, name, _) in relying if path == directory}
-        granted, needed = semaphore_watches.find_grantable_waiters(
+        grantable, needed = semaphore_watches.find_grantable_waiters(
             protocol.unpack_children(data, at), waiters, limit
         )
         self._listed[directory] = _Listed(limit, deleted, needed)
-        for name in granted:
+        for name in grantable:
             waiters[name].post(PermitsAvailable())

@@ -1,4 +1,10 @@
-"""What the callers of one session and its service thread share."""
+"""
+The tables that the callers of one ZooKeeper session share with its service thread, which does the background
+work.
+
+A *member* is the znode of one holder or waiter in a lock's queue. A *hold* is a lock that an owner has
+acquired.
+"""
 
 import weakref
 from collections import deque
@@ -11,22 +17,27 @@ from zkcoord._stores.zookeeper.session.join_limit import JoinPermit, LocalConten
 
 class SessionState:
     """
-    The acquires and holds of one session. They change only in steps; see `zkcoord._runtime.mail`.
+    The acquires and holds of one session. A dict whose values are None serves as an ordered set.
+
+    The tables have no mutex, and change only in atomic sections, which `zkcoord._runtime.mail` explains.
 
     Attributes:
-        acquires: the running acquires. Each gets an `Connected` for every connection.
-        waiters: mailboxes that get the same events.
+        acquires: the running acquires. Each gets a `Connected` event for every new connection.
+        waiters: the mailboxes of other callers that wait for a connection. They get the same events.
         owners: the hold or the running acquire for each owner and path.
-        holds: the holds by the paths of their members.
-        joining: acquires of tasks that have not joined their queues yet, by event loop; see `Acquire`.
-        crowds: the same for threads, and what is known of the queue, by path; only while there are many acquires.
-        sought: acquires by the paths of their members, without the sequence numbers.
-        listing: directories that an acquire is listing. Other acquires share the next list; see
-            `ServiceThread.send_shared_reads`.
-        relying: waiters of semaphores that another waiter has to wake, with directory, name and limit; see
-            `StalledWaiterCheck`.
-        young: new holds that the service thread has not looked at.
-        answers: grows whenever an acquire has processed an answer of the server.
+        holds: the holds, by the full paths of their members.
+        join_permits_by_loop: for each event loop, the permits of the acquires that have not joined their
+            queues yet.
+        local_contenders: for each lock's path, such permits of threads, and what is known of the queue. Used
+            only while the session has many acquires.
+        pending_creates: the running acquires, by the full paths of their members without the sequence
+            numbers.
+        directories_being_listed: the lock directories whose children an acquire is reading. Other acquires
+            then share one request, through `ServiceThread.send_shared_reads`.
+        waiters_relying_on_predecessor: the waiters of semaphores that another waiter has to wake, each with
+            the directory, its member's name and the limit. `StalledWaiterCheck` wakes them if that fails.
+        unwatched_holds: the new holds whose members the service thread does not watch yet, oldest first.
+        reply_count: grows whenever an acquire has processed a reply that shows progress.
     """
 
     def __init__(self) -> None:

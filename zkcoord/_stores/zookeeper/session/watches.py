@@ -1,9 +1,13 @@
 """
 Removes watchers that have not fired, from kazoo's tables and from the server. kazoo itself cannot.
 
-The server has one watch for each connection, path and kind, which all watchers of the client share. So the decision is
-made on kazoo's connection thread, which alone changes the tables and sends requests, and the removal goes to the front
-of its queue. A watch is then either known at that moment, or set after the removal.
+A *watcher* is a callback in the client. The server has one *watch* for each connection, path and kind (data
+or children), which all watchers of the client share. So a watch may be removed only if no other watcher needs
+it.
+
+That is decided on kazoo's connection thread, which alone changes the tables and sends requests, and the
+removal goes to the front of kazoo's queue. Another watcher is then either known at that moment, or sets its
+watch after the removal.
 """
 
 import sys
@@ -32,6 +36,7 @@ class KazooWatcher:
     """A kazoo watcher that calls a function. Equal watchers count as one, so repeated reads do not pile them up."""
 
     callback: Callable[[], object]
+    # Lets `QuickHandler` call this watcher on kazoo's connection thread, so the callback must not block.
     is_quick: ClassVar[bool] = True
 
     def __call__(self, event: WatchedEvent) -> None:
@@ -45,9 +50,11 @@ def remove_later(
     is_needed: Callable[[str], bool] = lambda path: False,
 ) -> None:
     """
-    Remove a watcher from those of the paths where it is not needed, once all earlier requests are answered.
+    Remove `watcher` from each of `paths` for which `is_needed` is false, once all earlier requests have
+    replies.
 
-    It does not wait, so finalizers may call it. Without a connection, there are no watches.
+    This does not wait, so finalizers may call it. Without a connection it does nothing, since there are no
+    watches.
     """
     if not sys.is_finalizing() and kazoo_private.is_live(client):
         sweep: Any = _Sweep(client, watcher, paths, is_needed)
@@ -56,7 +63,10 @@ def remove_later(
 
 @dataclass
 class _Sweep:
-    """Stands in for the result of a request, so that kazoo calls it on its connection thread."""
+    """
+    Removes a watcher. It poses as the result object of a dummy request, so kazoo calls it on its connection
+    thread.
+    """
 
     client: Any
     watcher: object
@@ -64,18 +74,22 @@ class _Sweep:
     is_needed: Callable[[str], bool]
 
     def set(self, answer: object) -> None:
+        """
+        Remove the watcher from kazoo's tables, and queue a removal for each watch that nobody else needs.
+        """
         client = self.client
         removals = []
         # The server is about to set these watches again, for somebody who needs them.
-        asked = {
+        requested_watches = {
             (_CHILDREN if isinstance(request, GetChildren | GetChildren2) else _DATA, request.path)
             for request, *_ in client._pending.copy()
             if getattr(request, "watcher", None)
         }
         sessions = [session for session in all_sessions() if session.client is client]
-        of_locks = [session.watches for session in sessions]
-        learners = [
-            one.operations.probing_callback(protocol.REMOVE_WATCHES, one.connection_count) for one in sessions
+        lock_watch_tables = [session.watches for session in sessions]
+        probing_callbacks = [
+            session.operations.probing_callback(protocol.REMOVE_WATCHES, session.connection_count)
+            for session in sessions
         ]
         for path in [full_path(client, path) for path in self.paths if not self.is_needed(path)]:
             for kind, table in ((_CHILDREN, client._child_watchers), (_DATA, client._data_watchers)):
@@ -86,21 +100,29 @@ class _Sweep:
                 if not watchers:
                     table.pop(path, None)
                     key = path if kind == _DATA else children_key(path)
-                    is_of_lock = any(key in watches for watches in of_locks)
-                    if not is_of_lock and (kind, path) not in asked:
-                        removals.append(_Removal(client, path, kind, learners))
-        is_lacking = any(protocol.REMOVE_WATCHES in one.operations.unsupported for one in sessions)
-        if removals and not is_lacking and kazoo_private.wake(client, len(removals)):
+                    is_watched_by_lock = any(key in watches for watches in lock_watch_tables)
+                    if not is_watched_by_lock and (kind, path) not in requested_watches:
+                        removals.append(_Removal(client, path, kind, probing_callbacks))
+        is_unsupported = any(
+            protocol.REMOVE_WATCHES in session.operations.unsupported for session in sessions
+        )
+        if removals and not is_unsupported and kazoo_private.wake(client, len(removals)):
             client._queue.extendleft(zip(removals, removals, strict=True))
 
     def set_exception(self, error: BaseException) -> None:
+        """Remove the watcher even though the dummy request has failed, unless the connection was lost."""
         if not isinstance(error, NO_REPLY_ERRORS):  # else the watches have ended with the connection
             self.set(None)
 
 
 @dataclass
 class _Removal:
-    """A ``removeWatches``. For kazoo, it is both the request and its result object."""
+    """
+    A ``removeWatches`` request. For kazoo, it is both the request and its result object.
+
+    The callbacks in `learners` get the reply's error code, and learn from it whether the server has this
+    operation.
+    """
 
     client: KazooClient
     path: str
@@ -115,18 +137,25 @@ class _Removal:
         """The reply is empty."""
 
     def set(self, answer: None) -> None:
-        """Let locks read again: their requests bypass kazoo's queue, so one may just have set this watch."""
+        """
+        Fire the locks' watches on the path after the removal, so that the locks read it again.
+
+        Their requests bypass kazoo's queue, so a lock may have set this watch just before it was removed.
+        """
         self._report(0)
         for session in all_sessions():
             if session.client is self.client:
                 session.fire_watches(self.path, 0 if self.kind == _DATA else protocol.CHILDREN_CHANGED)
 
     def set_exception(self, error: BaseException) -> None:
-        """The watch has fired meanwhile, or ends with the connection."""
+        """Only report the error: the watch has fired meanwhile, or ends with the connection."""
         self._report(
             protocol.CONNECTION_LOSS if isinstance(error, NO_REPLY_ERRORS) else getattr(error, "code", 0)
         )
 
     def _report(self, code: int) -> None:
+        """
+        Pass an error code to `learners`. Their last argument, 1, says that the request may have been sent.
+        """
         for learn in self.learners:
             learn(code, b"", 1)
