@@ -82,8 +82,8 @@ class JoinPermit:
     One acquire's right to join its queue, for which it may have to wait.
 
     Args:
-        attempt: the acquire.
-        joining: the permits that share the limit, oldest first. The first `most` of them are granted.
+        acquire: the acquire that needs the permit.
+        joining: the permits that share the limit, oldest first. The first `max_joining` of them are granted.
 
     Attributes:
         is_in_line: whether the acquire is waiting for this permit.
@@ -91,11 +91,11 @@ class JoinPermit:
     """
 
     def __init__(
-        self, attempt: BaseAcquire, joining: dict[JoinPermit, None], most: int = MOST_JOINING
+        self, acquire: BaseAcquire, joining: dict[JoinPermit, None], max_joining: int = MOST_JOINING
     ) -> None:
-        self._most = most
+        self._most = max_joining
         self.is_in_line = False
-        self._attempt = attempt
+        self._attempt = acquire
         self._joining = joining
         self._had_company = False  # whether another permit was released while this one was joining
         self.has_waited: bool = False

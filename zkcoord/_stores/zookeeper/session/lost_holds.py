@@ -67,16 +67,16 @@ def _is_own(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
     return blocks_section or (is_same_client and members_seen_lost.get() == hold.members)
 
 
-def stop_retaining_for_wait(places: QueueRequests, place: int, since: float) -> None:
+def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, since: float) -> None:
     """
     End the retention of the holds for which a waiting acquire might wait forever, at once or after
     `HELPER_S`.
 
-    `since` is when its wait began, and `place` selects one of a multi-lock's queues. Each hold's member is
+    `since` is when its wait began, and `queue_index` selects one of a multi-lock's queues. Each hold's member is
     looked up first, to check that it is on the acquire's servers.
     """
-    session = places.session
-    acquire = places.acquire
+    session = queue_requests.session
+    acquire = queue_requests.acquire
 
     def on_stat(hold: Hold, moment: float, code: int, *_: object) -> None:
         def stop_retaining(_: float) -> None:
@@ -86,7 +86,7 @@ def stop_retaining_for_wait(places: QueueRequests, place: int, since: float) -> 
         if not code:  # else it is on other servers
             session.service.call_at(moment, stop_retaining)
 
-    for hold_session, hold, member in in_the_way(places.directories[place]):
+    for hold_session, hold, member in in_the_way(queue_requests.directories[queue_index]):
         is_own = _is_own(hold, acquire, hold_session is session)
         if is_own or hold.loss_seen_at <= since:
             on_reply = partial(on_stat, hold, since if is_own else since + HELPER_S)
@@ -95,18 +95,18 @@ def stop_retaining_for_wait(places: QueueRequests, place: int, since: float) -> 
             )
 
 
-def stop_retaining_for_try(places: QueueRequests, mailbox: Mailbox, until: float) -> Procedure[bool]:
+def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, until: float) -> Procedure[bool]:
     """
     After a non-blocking acquire has found the lock busy, end the retention of the caller's own holds.
 
     Wait until their members are deleted, and return whether to try again: False if there was no such hold, or
     if the time `until` has come first.
     """
-    session = places.session
+    session = queue_requests.session
     has_freed_any = False
-    for directory in places.directories:
+    for directory in queue_requests.directories:
         for hold_session, hold, member in in_the_way(directory):
-            if not _is_own(hold, places.acquire, hold_session is session):
+            if not _is_own(hold, queue_requests.acquire, hold_session is session):
                 continue
             session.send_requests(
                 mailbox, [(protocol.EXISTS, protocol.pack_read(member), protocol.ignore_reply, None)]

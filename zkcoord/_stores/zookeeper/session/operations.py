@@ -44,27 +44,27 @@ class SupportedOperations:
         self._blamed: dict[int, int] = {}
 
     def probing_callback(
-        self, operation: int, connection: int, read: ReplyCallback = protocol.ignore_reply
+        self, operation: int, connection: int, on_reply: ReplyCallback = protocol.ignore_reply
     ) -> ReplyCallback:
         """
-        Return a callback that learns from the reply whether `operation` is supported, and then calls `read`.
+        Return a callback that learns from the reply whether `operation` is supported, and then calls `on_reply`.
 
         `connection` is the number of the connection on which the request is sent.
         """
         if operation in self._answered or operation not in _OPTIONAL:
-            return read
+            return on_reply
 
-        def learn(code: int, data: bytes, at: int) -> Any:
+        def learn(code: int, data: bytes, offset: int) -> Any:
             if code == protocol.UNIMPLEMENTED:
                 self._give_up(operation)
             elif code != protocol.CONNECTION_LOSS:
                 self._answered.add(operation)
             # After a lost connection, the offset is 1 if the request may have been sent, else 0.
-            elif at and operation not in self._answered:
+            elif offset and operation not in self._answered:
                 self._blamed.setdefault(connection, operation)
                 if list(self._blamed.values()).count(operation) >= CLOSINGS:
                     self._give_up(operation, _GUESSED)
-            return read(code, data, at)
+            return on_reply(code, data, offset)
 
         return learn
 

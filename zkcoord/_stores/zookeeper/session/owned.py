@@ -212,7 +212,7 @@ class OwnedConnectionHandler(ConnectionHandler):
             marker = _authenticated if request.type == Auth.type else _reply
             self.session.send_requests(self.session.kazoo_replies, [(request.type, body, marker, None)])
 
-    def _take(self, read: object, code: int, data: bytes, at: int) -> object:
+    def _take(self, marker: object, code: int, data: bytes, offset: int) -> object:
         """
         Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch
         event.
@@ -223,13 +223,13 @@ class OwnedConnectionHandler(ConnectionHandler):
         Raises:
             AuthFailedError: the server has refused an authentication.
         """
-        if read is protocol.ignore_reply:  # marks a watch event
-            self._read_watch_event(data, at)
+        if marker is protocol.ignore_reply:  # marks a watch event
+            self._read_watch_event(data, offset)
             return None
         if code == protocol.CONNECTION_LOSS and not data:
             return None  # kazoo itself reports the lost connection
         pending: Any = self.client._pending
-        if read is _authenticated:
+        if marker is _authenticated:
             # ZooKeeper does not queue authentications, so their replies can overtake those to older requests.
             auth_entry = next(entry for entry in pending if entry[0].type == Auth.type)
             pending.remove(auth_entry)
@@ -239,11 +239,11 @@ class OwnedConnectionHandler(ConnectionHandler):
             auth_entry[1].set(True)
             return None
         # The header of 16 bytes (xid, zxid, error code) stands right before the body.
-        header, _ = ReplyHeader.deserialize(data, at - 16)
+        header, _ = ReplyHeader.deserialize(data, offset - 16)
         request, async_result, _ = pending[0]
         # The `OwnedSession` chose the xid when it sent the request.
         pending[0] = request, async_result, header.xid
-        response = self._read_response(header, data, at)
+        response = self._read_response(header, data, offset)
         if _is_watching(request):
             self.asked.remove(request.path)
         return response
@@ -254,11 +254,11 @@ def _is_watching(request: Any) -> bool:
     return getattr(request, "watcher", None) is not None
 
 
-def _reply(code: int, data: bytes, at: int) -> None:
+def _reply(code: int, data: bytes, offset: int) -> None:
     """Do nothing. Identifies replies to requests that the user has made through the kazoo client."""
 
 
-def _authenticated(code: int, data: bytes, at: int) -> None:
+def _authenticated(code: int, data: bytes, offset: int) -> None:
     """Do nothing. Identifies replies to authentications that the user has made through the kazoo client."""
 
 

@@ -55,10 +55,10 @@ class PredecessorWatcher:
         suspect: the path of a member that seemed to be an orphan at its first read; empty if there is none.
     """
 
-    def __init__(self, places: QueueRequests, contender: Contender) -> None:
+    def __init__(self, queue_requests: QueueRequests, contender: Contender) -> None:
         self.since = now()
         self.suspect = ""
-        self._places = places
+        self._places = queue_requests
         self._contender = contender
         self._nearest: tuple[str, bytes] | None = None  # name and data of the member that was read last
         self._nearest_place = 0  # the index of its queue
@@ -89,19 +89,22 @@ class PredecessorWatcher:
             return f"{path} is held by {process}"
         return f"{path} is held or awaited by a writer: {process}"  # it may wait for other readers
 
-    def watch(self, place: int, name: str) -> list[Request]:
+    def watch(self, queue_index: int, name: str) -> list[Request]:
         """Return the requests that read and watch a member, or with an empty name the directory."""
-        path = self._places.path_of(place, name)
+        path = self._places.path_of(queue_index, name)
         callbacks = self._places.watch_callbacks
 
         def on_event(kind: int, _: object, __: object) -> m.Event:
             predecessor = self._before
             return m.WatchFired(
-                place, name, kind == protocol.DELETED, predecessor is not None and path in predecessor.members
+                queue_index,
+                name,
+                kind == protocol.DELETED,
+                predecessor is not None and path in predecessor.members,
             )
 
         body = protocol.pack_read(path, is_watched=True)
-        on_reply = partial(self._looked, place, name)
+        on_reply = partial(self._looked, queue_index, name)
         # The own members come first: if the predecessor is gone already, the reply about it may lead to the
         # grant.
         return [
@@ -123,7 +126,7 @@ class PredecessorWatcher:
         """Return the request that watches an own member, and leads to `OwnMemberGone` if that is deleted."""
         path = self._places.session.chroot + node.path
 
-        def on_reply(code: int, data: bytes, at: int) -> m.Event | None:
+        def on_reply(code: int, data: bytes, offset: int) -> m.Event | None:
             return m.OwnMemberGone(node.name) if code == protocol.NO_NODE else None
 
         def on_event(kind: int, _: object, __: object) -> m.Event | None:
@@ -136,7 +139,7 @@ class PredecessorWatcher:
         watch = path, self._places.watch_callbacks.setdefault(path, on_event)
         return protocol.GET_DATA, protocol.pack_read(path, is_watched=True), on_reply, watch
 
-    def _looked(self, place: int, name: str, code: int, data: bytes, at: int) -> m.Event | None:
+    def _looked(self, queue_index: int, name: str, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return the event for the reply to a read of the predecessor, or of the directory if `name` is empty.
 
@@ -146,38 +149,40 @@ class PredecessorWatcher:
         """
         queue_requests = self._places
         session = self._places.session
-        path = queue_requests.path_of(place, name)
+        path = queue_requests.path_of(queue_index, name)
         if code:
             is_gone = code == protocol.NO_NODE
             return (
-                m.WatchReply(place, name, False)
+                m.WatchReply(queue_index, name, False)
                 if is_gone
                 else queue_requests.on_refused(path, EXCEPTIONS[code]())
             )
-        node_data, owner_session = protocol.unpack_node(data, at)
+        node_data, owner_session = protocol.unpack_node(data, offset)
         if not name:
-            return m.WatchReply(place, name, True, decode_limit(node_data))
+            return m.WatchReply(queue_index, name, True, decode_limit(node_data))
         self._nearest = (name, node_data)
-        self._nearest_place = place
+        self._nearest_place = queue_index
         self._before = session.state.pending_creates.get(path[:-SEQUENCE_DIGITS]) or session.state.holds.get(
             path
         )
         if self._blocks_tasks():
             return self._already_held(HELD_BY_TASK, name, node_data)
-        hold = _held_elsewhere(queue_requests, place)
+        hold = _held_elsewhere(queue_requests, queue_index)
         if hold is not None:  # the other client may use other servers, so check that these have the member
-            on_own_hold_read = partial(self._found_own, place, hold)
+            on_own_hold_read = partial(self._found_own, queue_index, hold)
             session.send_requests(
                 queue_requests.mailbox,
                 [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), on_own_hold_read, None)],
             )
-        stop_retaining_for_wait(queue_requests, place, self.since)
-        watch_reply = m.WatchReply(place, name, True, will_not_notify=self._is_silent(node_data, data, at))
+        stop_retaining_for_wait(queue_requests, queue_index, self.since)
+        watch_reply = m.WatchReply(
+            queue_index, name, True, will_not_notify=self._is_silent(node_data, data, offset)
+        )
         if owner_session != session.id or is_known_here(session, path):
             return watch_reply
         if self.suspect != path:
             self.suspect = path  # it may have been released just now: read it a second time
-            session.send_requests(queue_requests.mailbox, self.watch(place, name))
+            session.send_requests(queue_requests.mailbox, self.watch(queue_index, name))
             return None
         # No acquire and no hold knows the member, so it would never be released.
         if identity.is_from_this_process(node_data):
@@ -185,7 +190,7 @@ class PredecessorWatcher:
             session.inbox.put((session.clean_up.discard, path, True))
         return watch_reply
 
-    def _is_silent(self, text: bytes, data: bytes, at: int) -> bool:
+    def _is_silent(self, node_data: bytes, data: bytes, offset: int) -> bool:
         """
         Return whether a semaphore's member will not wake the waiter behind it when it gets its permits.
 
@@ -194,18 +199,22 @@ class PredecessorWatcher:
         """
         if not self._places.spec.rule.weight:
             return False
-        is_older = protocol.unpack_zxids(data, at)[0] < self._places.limit[1]
-        return is_older or protocol.unpack_version(data, at) != 0 or not text.endswith(WILL_NOTIFY_SUFFIX)
+        is_older = protocol.unpack_zxids(data, offset)[0] < self._places.limit[1]
+        return (
+            is_older
+            or protocol.unpack_version(data, offset) != 0
+            or not node_data.endswith(WILL_NOTIFY_SUFFIX)
+        )
 
-    def _found_own(self, place: int, hold: Hold, code: int, data: bytes, at: int) -> m.Event | None:
+    def _found_own(self, queue_index: int, hold: Hold, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Stop the acquire if the owner's hold through another client has turned out to be on the same servers.
         """
         # The hold may have been released just now.
-        if code or _held_elsewhere(self._places, place) is not hold:
+        if code or _held_elsewhere(self._places, queue_index) is not hold:
             return None
         return self._already_held(
-            HELD_THROUGH_OTHER_CLIENT, hold.nodes[0].name, protocol.unpack_node(data, at)[0]
+            HELD_THROUGH_OTHER_CLIENT, hold.nodes[0].name, protocol.unpack_node(data, offset)[0]
         )
 
     def _already_held(self, reason: str, name: str, node_data: bytes) -> m.Event:

@@ -77,7 +77,7 @@ _FAILED = -1
 _ANY_VERSION = _INT.pack(-1)
 
 
-def ignore_reply(code: int, data: bytes, at: int) -> None:
+def ignore_reply(code: int, data: bytes, offset: int) -> None:
     """The callback for replies that nobody needs."""
 
 
@@ -133,88 +133,88 @@ def pack_check(path: str) -> bytes:
     return header + pack_text(path) + _ANY_VERSION + _INT.pack(-1) + b"\1" + _ANY_VERSION
 
 
-def unpack_check_error(data: bytes, at: int) -> int:
+def unpack_check_error(data: bytes, offset: int) -> int:
     """Return the error of the only check of a `pack_check`; 0 if it passed."""
-    operation, code = _RESULT.unpack_from(data, at)
+    operation, code = _RESULT.unpack_from(data, offset)
     return int(code) if operation == _FAILED else 0
 
 
-def unpack_created(data: bytes, at: int) -> tuple[str, int, int]:
+def unpack_created(data: bytes, offset: int) -> tuple[str, int, int]:
     """Return path, czxid and owner session from the reply to a CREATE2."""
-    path, at = _text(data, at)
-    czxid, session = _STAT.unpack_from(data, at)
+    path, offset = _text(data, offset)
+    czxid, session = _STAT.unpack_from(data, offset)
     return path, czxid, session
 
 
-def unpack_created_zxid(data: bytes, at: int) -> int:
+def unpack_created_zxid(data: bytes, offset: int) -> int:
     """Return the czxid from the reply to a CREATE_CONTAINER."""
-    at += 4 + _INT.unpack_from(data, at)[0]
-    return int.from_bytes(data[at : at + 8])
+    offset += 4 + _INT.unpack_from(data, offset)[0]
+    return int.from_bytes(data[offset : offset + 8])
 
 
-def unpack_created_path(data: bytes, at: int) -> str:
+def unpack_created_path(data: bytes, offset: int) -> str:
     """Return the path from the reply to a CREATE."""
-    return _text(data, at)[0]
+    return _text(data, offset)[0]
 
 
-def unpack_stat(data: bytes, at: int) -> tuple[int, int]:
+def unpack_stat(data: bytes, offset: int) -> tuple[int, int]:
     """Return czxid and owner session from a stat."""
-    return _STAT.unpack_from(data, at)
+    return _STAT.unpack_from(data, offset)
 
 
-def unpack_deleted_children(data: bytes, at: int) -> int:
+def unpack_deleted_children(data: bytes, offset: int) -> int:
     """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
-    changes = _INT.unpack_from(data, at + 36)[0]
-    present = _INT.unpack_from(data, at + 56)[0]
+    changes = _INT.unpack_from(data, offset + 36)[0]
+    present = _INT.unpack_from(data, offset + 56)[0]
     return int((changes - present) // 2 % DELETED_COUNT_MODULUS)
 
 
-def unpack_directory_stat(data: bytes, at: int) -> DirectoryStat:
+def unpack_directory_stat(data: bytes, offset: int) -> DirectoryStat:
     """Return what a stat says about a node's children and data."""
-    count = _INT.unpack_from(data, at + 56)[0]
-    return DirectoryStat(count, unpack_deleted_children(data, at), _ZXIDS.unpack_from(data, at)[1])
+    count = _INT.unpack_from(data, offset + 56)[0]
+    return DirectoryStat(count, unpack_deleted_children(data, offset), _ZXIDS.unpack_from(data, offset)[1])
 
 
-def unpack_version(data: bytes, at: int) -> int:
+def unpack_version(data: bytes, offset: int) -> int:
     """Return the znode's version from the reply to a GET_DATA."""
-    at += 4 + len(unpack_node(data, at)[0]) + 32  # behind the data, two zxids and two times
-    return int.from_bytes(data[at : at + 4], signed=True)
+    offset += 4 + len(unpack_node(data, offset)[0]) + 32  # behind the data, two zxids and two times
+    return int.from_bytes(data[offset : offset + 4], signed=True)
 
 
-def unpack_zxids(data: bytes, at: int) -> tuple[int, int]:
+def unpack_zxids(data: bytes, offset: int) -> tuple[int, int]:
     """Return the czxid and the mzxid from the reply to a GET_DATA."""
-    return _ZXIDS.unpack_from(data, at + 4 + len(unpack_node(data, at)[0]))
+    return _ZXIDS.unpack_from(data, offset + 4 + len(unpack_node(data, offset)[0]))
 
 
-def stat_offset_after_children(data: bytes, at: int) -> int:
+def stat_offset_after_children(data: bytes, offset: int) -> int:
     """Return where the stat begins in the reply to a GET_CHILDREN2."""
-    names = unpack_children(data, at)
-    return at + 4 + 4 * len(names) + len("".join(names).encode())
+    names = unpack_children(data, offset)
+    return offset + 4 + 4 * len(names) + len("".join(names).encode())
 
 
-def unpack_node(data: bytes, at: int) -> tuple[bytes, int]:
+def unpack_node(data: bytes, offset: int) -> tuple[bytes, int]:
     """Return a node's data and the session that owns it from the reply to a GET_DATA."""
-    size = max(0, _INT.unpack_from(data, at)[0])
-    at += 4
-    return data[at : at + size], _STAT.unpack_from(data, at + size)[1]
+    size = max(0, _INT.unpack_from(data, offset)[0])
+    offset += 4
+    return data[offset : offset + size], _STAT.unpack_from(data, offset + size)[1]
 
 
 @lru_cache(maxsize=4)
-def unpack_children(data: bytes, at: int) -> Sequence[str]:
+def unpack_children(data: bytes, offset: int) -> Sequence[str]:
     """Return the names from the reply to a GET_CHILDREN."""
     names = []
-    count = _INT.unpack_from(data, at)[0]
-    at = at + 4
+    count = _INT.unpack_from(data, offset)[0]
+    offset = offset + 4
     for _ in range(count):
-        name, at = _text(data, at)
+        name, offset = _text(data, offset)
         names.append(name)
     return tuple(names)
 
 
-def unpack_event(data: bytes, at: int) -> tuple[int, str]:
+def unpack_event(data: bytes, offset: int) -> tuple[int, str]:
     """Return the kind and the path of a watch event."""
     # The session's state, of 4 bytes, stands between the kind and the path.
-    return _INT.unpack_from(data, at)[0], _text(data, at + 8)[0]
+    return _INT.unpack_from(data, offset)[0], _text(data, offset + 8)[0]
 
 
 def _text(data: bytes, offset: int) -> tuple[str, int]:

@@ -56,7 +56,9 @@ class CacheUser(Protocol):
     directories: list[str]
     mailbox: Mailbox
 
-    def on_cached_list(self, listed: m.ChildrenListed, written: int, connections: int) -> m.Event | None: ...
+    def on_cached_list(
+        self, listed: m.ChildrenListed, data_zxid: int, connection_count: int
+    ) -> m.Event | None: ...
 
 
 class ListRequest(NamedTuple):
@@ -85,34 +87,34 @@ class ListRequest(NamedTuple):
 class QueueCaches:
     """The cached queues of one session. Each is kept until the last acquire that has used it has ended."""
 
-    def __init__(self, session: SessionConnection, tables: SessionState) -> None:
+    def __init__(self, session: SessionConnection, state: SessionState) -> None:
         self._session = session
-        self._tables = tables
+        self._tables = state
         self._queues: dict[tuple[str, bool], _CachedQueue] = {}
 
-    def request_list(self, question: ListRequest) -> None:
+    def request_list(self, request: ListRequest) -> None:
         """
         Have a `ChildrenListed` event, or the replies to the waiter's own requests, put into the waiter's
         mailbox.
         """
-        key = _key(question.queue_requests)
+        key = _key(request.queue_requests)
         if key not in self._queues:
             self._queues[key] = _CachedQueue(self._session, self._tables, *key)
-        self._queues[key].ask(question)
+        self._queues[key].ask(request)
 
-    def forget_acquire(self, places: CacheUser) -> None:
+    def forget_acquire(self, queue_requests: CacheUser) -> None:
         """Forget an acquire that has ended. If it was the last user of its queue's cache, drop the cache."""
-        if queue := self._queues.get(_key(places)):
-            queue.users.pop(places, None)
-            queue.watchers.pop(places, None)
+        if queue := self._queues.get(_key(queue_requests)):
+            queue.users.pop(queue_requests, None)
+            queue.watchers.pop(queue_requests, None)
             if not queue.users:
-                del self._queues[_key(places)]
+                del self._queues[_key(queue_requests)]
                 queue.forget()
 
 
-def _key(places: CacheUser) -> tuple[str, bool]:
+def _key(queue_requests: CacheUser) -> tuple[str, bool]:
     """Return the key of a waiter's cache: the directory, and whether the lock is a semaphore."""
-    return places.directories[0], bool(places.spec.rule.weight)
+    return queue_requests.directories[0], bool(queue_requests.spec.rule.weight)
 
 
 class _CachedQueue:
@@ -125,12 +127,12 @@ class _CachedQueue:
     """
 
     def __init__(
-        self, session: SessionConnection, tables: SessionState, directory: str, has_limit: bool
+        self, session: SessionConnection, state: SessionState, directory: str, has_limit: bool
     ) -> None:
         self.users: dict[CacheUser, None] = {}
         self.watchers: dict[CacheUser, None] = {}
         self._session = session
-        self._tables = tables
+        self._tables = state
         self._directory = directory
         self._has_limit = has_limit  # whether the lock is a semaphore
         self._connections = session.connection_count  # of the cache and its watches
@@ -140,10 +142,10 @@ class _CachedQueue:
         self._later: list[ListRequest] = []  # the requests for the next round
         self._misses = 0  # how many rounds in a row have had to list the directory
 
-    def ask(self, question: ListRequest) -> None:
+    def ask(self, request: ListRequest) -> None:
         """Add a request to the next round, and begin that round unless one is running."""
-        self.users[question.queue_requests] = None
-        self._later.append(question)
+        self.users[request.queue_requests] = None
+        self._later.append(request)
         if not self._round:
             self._begin()
 
@@ -185,7 +187,7 @@ class _CachedQueue:
         path = f"{self._directory}/{name}"
         return path[:-SEQUENCE_DIGITS] not in self._tables.pending_creates and path not in self._tables.holds
 
-    def _counted(self, code: int, data: bytes, at: int) -> None:
+    def _counted(self, code: int, data: bytes, offset: int) -> None:
         """
         Handle the directory's stat: end the round from the cache if that is current, or else list the
         directory.
@@ -194,7 +196,7 @@ class _CachedQueue:
         if code or cache is None:
             self._end_round(None)
             return
-        stat = protocol.unpack_directory_stat(data, at)
+        stat = protocol.unpack_directory_stat(data, offset)
         if cache.is_current(stat, [request.name for request in self._round]):
             self._misses = 0
             self._end_round(cache, stat.children)
@@ -214,17 +216,17 @@ class _CachedQueue:
         limit = None
         data_zxid = None
 
-        def on_data(code: int, data: bytes, at: int) -> None:
+        def on_data(code: int, data: bytes, offset: int) -> None:
             nonlocal limit, data_zxid
             if not code:
-                limit = decode_limit(protocol.unpack_node(data, at)[0])
-                data_zxid = protocol.unpack_zxids(data, at)[1]
+                limit = decode_limit(protocol.unpack_node(data, offset)[0])
+                data_zxid = protocol.unpack_zxids(data, offset)[1]
 
-        def on_children(code: int, data: bytes, at: int) -> None:
-            children = () if code else protocol.unpack_children(data, at)
+        def on_children(code: int, data: bytes, offset: int) -> None:
+            children = () if code else protocol.unpack_children(data, offset)
             self._mirror = None
             if not code and JOB_LOCK_NAME not in children and bool(limit) == self._has_limit:
-                stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, at))
+                stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, offset))
                 if stat.data_zxid == data_zxid:
                     self._mirror = QueueCache(children, stat, limit or None)
             self._end_round(self._mirror, len(children))
@@ -293,7 +295,7 @@ class _CachedQueue:
             (path, on_event),
         )
 
-    def _looked(self, name: str, code: int, data: bytes, at: int) -> None:
+    def _looked(self, name: str, code: int, data: bytes, offset: int) -> None:
         """
         Handle the reply to the request that watches a member. After an error, the cache cannot be kept
         current.

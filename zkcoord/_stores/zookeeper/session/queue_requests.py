@@ -101,13 +101,13 @@ class QueueRequests:
     uses_queue_cache = False
     deferred_list: m.ListChildren | None = None
 
-    def __init__(self, session: ZkSession, attempt: BaseAcquire, acl: tuple[ACL, ...]) -> None:
+    def __init__(self, session: ZkSession, acquire: BaseAcquire, acl: tuple[ACL, ...]) -> None:
         self.session = session
-        self._attempt = weakref.ref(attempt)  # a cycle would leave each acquire to the garbage collector
-        self.mailbox = attempt.mailbox
-        self.spec = attempt.spec
+        self._attempt = weakref.ref(acquire)  # a cycle would leave each acquire to the garbage collector
+        self.mailbox = acquire.mailbox
+        self.spec = acquire.spec
         self.acl = acl
-        self.directories: list[str] = [session.chroot + path for path, _ in attempt.spec.queues]
+        self.directories: list[str] = [session.chroot + path for path, _ in acquire.spec.queues]
         self.member_prefixes: list[str] = []
         self.watch_callbacks: dict[str, WatchCallback] = {}
         self.data = b""
@@ -124,13 +124,13 @@ class QueueRequests:
         assert acquire is not None
         return acquire
 
-    def path_of(self, place: int, name: str) -> str:
+    def path_of(self, queue_index: int, name: str) -> str:
         """Return the full path of a member; with an empty name, that of the directory."""
-        return f"{self.directories[place]}/{name}" if name else self.directories[place]
+        return f"{self.directories[queue_index]}/{name}" if name else self.directories[queue_index]
 
     # --- the acquire's own members
 
-    def create(self, prefix: str, number: str, others: tuple[str, ...]) -> list[Request]:
+    def create(self, prefix: str, number: str, other_prefixes: tuple[str, ...]) -> list[Request]:
         """
         Return the requests that create a member, preceded by the creates of directories that may be missing.
 
@@ -140,7 +140,7 @@ class QueueRequests:
         Args:
             prefix: the member's name in the first queue, without the sequence number.
             number: the sequence number to use; empty if the server is to choose it.
-            others: the prefixes in a multi-lock's other queues.
+            other_prefixes: the prefixes in a multi-lock's other queues.
         """
         acquire = self.acquire
         identifier = self.spec.identifier
@@ -153,8 +153,8 @@ class QueueRequests:
             data = data[:-1] + WILL_NOTIFY_SUFFIX
         self.data = data
         paths = [self.path_of(0, prefix)]
-        if others:
-            paths += [self.path_of(queue_index, name) for queue_index, name in enumerate(others, 1)]
+        if other_prefixes:
+            paths += [self.path_of(queue_index, name) for queue_index, name in enumerate(other_prefixes, 1)]
             creates = [Create(path, data, list(self.acl), EPHEMERAL_SEQUENTIAL) for path in paths]
             try:
                 self.session.budget.check_record(creates)
@@ -178,7 +178,7 @@ class QueueRequests:
                 error.add_note(cause)
             acquire.post(self.not_created(prefix, paths, error))
             return []
-        if others:
+        if other_prefixes:
             # A transaction that is too large would leave containers without a first child, which are never removed.
             bytes_per_create = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
             if size + len(paths) * bytes_per_create < DEFAULT_MAX_REQUEST_BYTES and (
@@ -200,7 +200,7 @@ class QueueRequests:
         return [*self._guesses(), create]
 
     def _created(
-        self, operation: int, prefix: str, paths: list[str], code: int, data: bytes, at: int
+        self, operation: int, prefix: str, paths: list[str], code: int, data: bytes, offset: int
     ) -> m.Event | None:
         """Return the event for the reply to a member's create: `Created`, unless it has failed."""
         has_stat = operation == protocol.CREATE2
@@ -210,7 +210,9 @@ class QueueRequests:
         if code:
             return self.not_created(prefix, paths, EXCEPTIONS[code]())
         path, czxid, session = (
-            protocol.unpack_created(data, at) if has_stat else (protocol.unpack_created_path(data, at), 0, 0)
+            protocol.unpack_created(data, offset)
+            if has_stat
+            else (protocol.unpack_created_path(data, offset), 0, 0)
         )
         return m.Created(prefix, (m.MemberNode(self.spec.path, path.rpartition("/")[2], czxid, session),))
 
@@ -226,16 +228,18 @@ class QueueRequests:
             return m.ParentMissing(prefix)
         return self.on_refused(self.spec.path, with_denied_znode(error, self.directories[0], "CREATE"))
 
-    def on_own_stat(self, place: int, name: str, code: int, data: bytes, at: int) -> m.Event | None:
+    def on_own_stat(self, queue_index: int, name: str, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return the event for the reply to a read of the own member's stat. Its node is None if the member is
         gone.
         """
-        directory = self.spec.queues[place][0]
+        directory = self.spec.queues[queue_index][0]
         if code and code != protocol.NO_NODE:
             return self.on_refused(f"{directory}/{name}", EXCEPTIONS[code]())
         return m.OwnStatRead(
-            place, name, None if code else m.MemberNode(directory, name, *protocol.unpack_stat(data, at))
+            queue_index,
+            name,
+            None if code else m.MemberNode(directory, name, *protocol.unpack_stat(data, offset)),
         )
 
     # --- the directories
@@ -269,7 +273,7 @@ class QueueRequests:
                 )
         return requests
 
-    def _guessed(self, path: str, flags: int, pause_s: float, code: int, data: bytes, at: int) -> None:
+    def _guessed(self, path: str, flags: int, unused_s: float, code: int, data: bytes, offset: int) -> None:
         """
         Learn from the reply to a directory's create whether later acquires need to send that create.
 
@@ -280,14 +284,14 @@ class QueueRequests:
             if not code:
                 self.session.directories.record_persistent(path)
         elif code == protocol.NODE_EXISTS:
-            self.session.directories.record_survival(path, pause_s)
+            self.session.directories.record_survival(path, unused_s)
         elif not code:
-            self.session.directories.record_container(path, protocol.unpack_created_zxid(data, at))
+            self.session.directories.record_container(path, protocol.unpack_created_zxid(data, offset))
 
-    def list_queue(self, prefix: str, place: int) -> list[Request]:
+    def list_queue(self, prefix: str, queue_index: int) -> list[Request]:
         """Return the requests that read a queue's members and, for a semaphore, its limit."""
-        path = self.directories[place]
-        listing = _Listing(self, prefix, place)
+        path = self.directories[queue_index]
+        listing = _Listing(self, prefix, queue_index)
         requests: list[Request] = [(protocol.GET_CHILDREN, protocol.pack_read(path), listing.listed, None)]
         if listing.rule.weight:
             # The limit must be read after the list. The members ahead only become fewer, so a member that fits by that
@@ -307,7 +311,7 @@ class QueueRequests:
         session = self.session
         connection_count = session.connection_count
 
-        def on_reply(code: int, data: bytes, at: int) -> m.Event | None:
+        def on_reply(code: int, data: bytes, offset: int) -> m.Event | None:
             if connection_count != session.connection_count or code == protocol.CONNECTION_LOSS:
                 return None  # a `Connected` follows
             if code and code != protocol.NO_NODE:
@@ -316,11 +320,11 @@ class QueueRequests:
             if (
                 not code
                 and protocol.unpack_directory_stat(
-                    data, protocol.stat_offset_after_children(data, at)
+                    data, protocol.stat_offset_after_children(data, offset)
                 ).data_zxid
                 == data_zxid
             ):
-                return m.ChildrenListed(prefix, 0, protocol.unpack_children(data, at), limit, is_watched)
+                return m.ChildrenListed(prefix, 0, protocol.unpack_children(data, offset), limit, is_watched)
             session.send_requests(self.mailbox, self.list_queue(prefix, 0))
             return None
 
@@ -330,18 +334,20 @@ class QueueRequests:
             watch = children_key(path), self._changed
         return protocol.GET_CHILDREN2, protocol.pack_read(path, is_watched=is_watched), on_reply, watch
 
-    def on_cached_list(self, listed: m.ChildrenListed, written: int, connections: int) -> m.Event | None:
+    def on_cached_list(
+        self, listed: m.ChildrenListed, data_zxid: int, connection_count: int
+    ) -> m.Event | None:
         """
         Return a list that has come from the session's cache, and record its limit; None if it is of an old
         connection.
 
-        `written` is the zxid of the transaction that has stored the limit.
+        `data_zxid` is the zxid of the transaction that has stored the limit.
         """
-        if connections != self.session.connection_count:
+        if connection_count != self.session.connection_count:
             return None  # a `Connected` follows
         if listed.limit:
             self.session.limits.remember(self.spec.path, listed.limit)
-        self.limit = listed.limit, written
+        self.limit = listed.limit, data_zxid
         return listed
 
     def notify_successor(self, name: str) -> Request:
@@ -357,7 +363,7 @@ class QueueRequests:
             None,
         )
 
-    def on_synced(self, code: int, data: bytes, at: int) -> m.Event | None:
+    def on_synced(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Handle the reply to a sync with the leader. Pause if the server was overloaded: the next list may be
         outdated.
@@ -411,12 +417,12 @@ class QueueRequests:
             return m.Withdrawn(command.prefix, failure is None)
         return self.on_refused(self.spec.path, failure)
 
-    def trigger_watches(self, place: int) -> Requests[Event | None]:
+    def trigger_watches(self, queue_index: int) -> Requests[Event | None]:
         """
         Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows
         it.
         """
-        path = self.path_of(place, "zkcoord-knock")
+        path = self.path_of(queue_index, "zkcoord-knock")
         yield Transaction([Create(path, b"", list(self.acl), 0), Delete(path, -1)])
         return None
 
@@ -489,7 +495,7 @@ class QueueRequests:
         )
 
     def record_limit(
-        self, members: Sequence[MemberNode], prefix: str, place: int, limit: int
+        self, members: Sequence[MemberNode], prefix: str, queue_index: int, limit: int
     ) -> Requests[Event | None]:
         """
         Record a semaphore's limit in its directory, which exists but has no data. The first client to do so
@@ -502,12 +508,14 @@ class QueueRequests:
         If the directory has other members, its ACL is unknown, or the credentials do not suffice, the limit
         is written into the existing directory, and the queue is listed again.
         """
-        directory = self.spec.queues[place][0]
-        path = self.directories[place]
+        directory = self.spec.queues[queue_index][0]
+        path = self.directories[queue_index]
         data_and_stat, error = yield GetData(path, None)
         if data_and_stat is not None and decode_limit(data_and_stat[0]) is None:
             version = data_and_stat[1].version
-            own_paths = [self.path_of(place, node.name) for node in members if node.directory == directory]
+            own_paths = [
+                self.path_of(queue_index, node.name) for node in members if node.directory == directory
+            ]
             acl, error = yield from self._acl_of(path, own_paths[0])
             results: list[Any] | None = None
             if acl is not None:
@@ -516,7 +524,7 @@ class QueueRequests:
                 if results and transaction_error_of(results) is None:
                     self.session.directories.record_persistent(path)
                     # The own member is deleted, so the acquire starts again.
-                    return ChildrenListed(prefix, place, ())
+                    return ChildrenListed(prefix, queue_index, ())
                 cause = transaction_error_of(results or ())
                 if isinstance(cause, BadVersionError | NoNodeError):
                     error = cause
@@ -524,7 +532,7 @@ class QueueRequests:
                 _, error = yield SetData(path, encode_limit(limit), version)
                 error = error and with_denied_znode(error, path, "WRITE")
         if error is None or isinstance(error, BadVersionError | NoNodeError):  # another client was faster
-            self.session.send_requests(self.mailbox, self.list_queue(prefix, place))
+            self.session.send_requests(self.mailbox, self.list_queue(prefix, queue_index))
             return None
         return self.on_refused(directory, error)
 
@@ -554,15 +562,15 @@ class QueueRequests:
 class _Listing:
     """Turns the replies to `QueueRequests.list_queue` into one event."""
 
-    def __init__(self, places: QueueRequests, prefix: str, place: int) -> None:
-        self.directory, self.rule = places.spec.queues[place]
-        self._places = places
+    def __init__(self, queue_requests: QueueRequests, prefix: str, queue_index: int) -> None:
+        self.directory, self.rule = queue_requests.spec.queues[queue_index]
+        self._places = queue_requests
         self._prefix = prefix
-        self._place = place
-        self._connections = places.session.connection_count
+        self._place = queue_index
+        self._connections = queue_requests.session.connection_count
         self._children: Sequence[str] | None = None
 
-    def listed(self, code: int, data: bytes, at: int) -> m.Event | None:
+    def listed(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return `ChildrenListed` for the reply with the children, or the event for an error.
 
@@ -581,7 +589,7 @@ class _Listing:
             return queue_requests.on_refused(
                 self.directory, with_denied_znode(EXCEPTIONS[code](), path, "READ")
             )
-        self._children = protocol.unpack_children(data, at)
+        self._children = protocol.unpack_children(data, offset)
         if not self.rule.weight:
             if JOB_LOCK_NAME not in self._children:
                 return m.ChildrenListed(self._prefix, self._place, self._children)
@@ -590,27 +598,27 @@ class _Listing:
             )
         return None
 
-    def read_limit(self, code: int, data: bytes, at: int) -> m.Event | None:
+    def read_limit(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed.
         """
         if self._children is None:
             return None
         if code:
-            return self.listed(code, data, at)
-        limit = decode_limit(protocol.unpack_node(data, at)[0])
+            return self.listed(code, data, offset)
+        limit = decode_limit(protocol.unpack_node(data, offset)[0])
         if limit:
             self._places.session.limits.remember(self.directory, limit)
-        self._places.limit = limit, protocol.unpack_zxids(data, at)[1]
+        self._places.limit = limit, protocol.unpack_zxids(data, offset)[1]
         return m.ChildrenListed(self._prefix, self._place, self._children, limit)
 
-    def _read_job(self, code: int, data: bytes, at: int) -> m.Event | None:
+    def _read_job(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Stop the acquire if the directory's data show that it is a job; otherwise return `ChildrenListed`.
         """
         if code or self._connections != self._places.session.connection_count:
-            return self.listed(code, data, at)
-        if (json_object(protocol.unpack_node(data, at)[0]) or {}).get("recipe") != JOB_RECIPE:
+            return self.listed(code, data, offset)
+        if (json_object(protocol.unpack_node(data, offset)[0]) or {}).get("recipe") != JOB_RECIPE:
             return m.ChildrenListed(self._prefix, self._place, self._children)
         directory = self.directory
         text = f"{directory} is a job, which this lock would not exclude: lock {directory}/{JOB_LOCK_NAME} instead"

@@ -40,7 +40,7 @@ class StalledWaiterCheck:
     Reads the stat of each semaphore once for all waiters of a session, and its children only if a waiter may
     fit.
 
-    It runs on the session's service thread. `at` is `ServiceThread.call_at`, which calls a function at a
+    It runs on the session's service thread. `call_at` is `ServiceThread.call_at`, which calls a function at a
     given time, and again at the time that the function returns.
 
     Attributes:
@@ -51,13 +51,13 @@ class StalledWaiterCheck:
     def __init__(
         self,
         session: SessionConnection,
-        tables: SessionState,
-        at: Callable[[float, Callable[[float], float | None]], None],
+        state: SessionState,
+        call_at: Callable[[float, Callable[[float], float | None]], None],
     ) -> None:
         self.is_running: bool = False
         self._session = session
-        self._tables = tables
-        self._at = at
+        self._tables = state
+        self._at = call_at
         self._listed: dict[str, _Listed] = {}
 
     def begin(self) -> None:
@@ -89,11 +89,11 @@ class StalledWaiterCheck:
         self.is_running = bool(limits)
         return moment + semaphore_watches.STALLED_CHECK_S if limits else None
 
-    def _counted(self, directory: str, limit: int, code: int, data: bytes, at: int) -> None:
+    def _counted(self, directory: str, limit: int, code: int, data: bytes, offset: int) -> None:
         """Handle a directory's stat: list its children, unless too few were deleted since the last list."""
         if code:
             return
-        deleted = protocol.unpack_deleted_children(data, at)
+        deleted = protocol.unpack_deleted_children(data, offset)
         last_list = self._listed.get(directory)
         if last_list is None or (deleted - last_list.deleted) % DELETED_COUNT_MODULUS >= last_list.needed:
             on_children = partial(self._surveyed, directory, limit, deleted)
@@ -102,7 +102,9 @@ class StalledWaiterCheck:
                 [(protocol.GET_CHILDREN, protocol.pack_read(directory), on_children, None)],
             )
 
-    def _surveyed(self, directory: str, limit: int, deleted: int, code: int, data: bytes, at: int) -> None:
+    def _surveyed(
+        self, directory: str, limit: int, deleted: int, code: int, data: bytes, offset: int
+    ) -> None:
         """
         Handle a directory's children: wake the waiters that fit, and record how many deletes the others need.
         """
@@ -111,7 +113,7 @@ class StalledWaiterCheck:
         relying = self._tables.waiters_relying_on_predecessor.copy().items()
         waiters = {name: acquire for acquire, (path, name, _) in relying if path == directory}
         grantable, needed = semaphore_watches.find_grantable_waiters(
-            protocol.unpack_children(data, at), waiters, limit
+            protocol.unpack_children(data, offset), waiters, limit
         )
         self._listed[directory] = _Listed(limit, deleted, needed)
         for name in grantable:

@@ -73,7 +73,7 @@ class _Sweep:
     paths: Collection[str]
     is_needed: Callable[[str], bool]
 
-    def set(self, answer: object) -> None:
+    def set(self, reply: object) -> None:
         """
         Remove the watcher from kazoo's tables, and queue a removal for each watch that nobody else needs.
         """
@@ -133,10 +133,10 @@ class _Removal:
     def serialize(self) -> bytes:
         return protocol.pack_text(self.path) + self.kind.to_bytes(4)
 
-    def deserialize(self, data: bytes, at: int) -> None:
+    def deserialize(self, data: bytes, offset: int) -> None:
         """The reply is empty."""
 
-    def set(self, answer: None) -> None:
+    def set(self, reply: None) -> None:
         """
         Fire the locks' watches on the path after the removal, so that the locks read it again.
 
