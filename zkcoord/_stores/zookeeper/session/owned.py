@@ -238,8 +238,7 @@ class OwnedConnectionHandler(ConnectionHandler):
                 raise AuthFailedError("refused by the server")
             auth_entry[1].set(True)
             return None
-        # The header of 16 bytes (xid, zxid, error code) stands right before the body.
-        header, _ = ReplyHeader.deserialize(data, offset - 16)
+        header, _ = ReplyHeader.deserialize(data, offset - protocol.REPLY_FIELDS_BYTES)
         request, async_result, _ = pending[0]
         # The `OwnedSession` chose the xid when it sent the request.
         pending[0] = request, async_result, header.xid

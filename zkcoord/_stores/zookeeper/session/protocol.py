@@ -63,6 +63,10 @@ CONTAINER = 4
 REQUEST_HEADER = Struct(">iii")
 REPLY_HEADER = Struct(">iiqi")
 
+#: The bytes of each header behind its length field. That length counts them, and the body.
+REQUEST_FIELDS_BYTES = 8
+REPLY_FIELDS_BYTES = 16
+
 _INT = Struct(">i")
 #: From a stat: czxid and ephemeralOwner.
 _STAT = Struct(">q36xq")
@@ -75,6 +79,14 @@ _CHECK = 13
 _FAILED = -1
 
 _ANY_VERSION = _INT.pack(-1)
+
+#: The offsets of fields in a stat.
+_VERSION_OFFSET = 32
+_CVERSION_OFFSET = 36
+_CHILD_COUNT_OFFSET = 56
+
+#: ZooKeeper's ``WatcherType`` for a watch on a znode's data.
+_DATA_WATCH = 2
 
 
 def ignore_reply(code: int, data: bytes, offset: int) -> None:
@@ -116,7 +128,7 @@ def pack_read(path: str, *, is_watched: bool = False) -> bytes:
 
 def pack_remove_watches(path: str) -> bytes:
     """Pack a request that removes this session's data watch."""
-    return pack_text(path) + _INT.pack(2)
+    return pack_text(path) + _INT.pack(_DATA_WATCH)
 
 
 @lru_cache(maxsize=64)
@@ -164,20 +176,20 @@ def unpack_stat(data: bytes, offset: int) -> tuple[int, int]:
 
 def unpack_deleted_children(data: bytes, offset: int) -> int:
     """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
-    changes = _INT.unpack_from(data, offset + 36)[0]
-    present = _INT.unpack_from(data, offset + 56)[0]
+    changes = _INT.unpack_from(data, offset + _CVERSION_OFFSET)[0]
+    present = _INT.unpack_from(data, offset + _CHILD_COUNT_OFFSET)[0]
     return int((changes - present) // 2 % DELETED_COUNT_MODULUS)
 
 
 def unpack_directory_stat(data: bytes, offset: int) -> DirectoryStat:
     """Return what a stat says about a node's children and data."""
-    count = _INT.unpack_from(data, offset + 56)[0]
+    count = _INT.unpack_from(data, offset + _CHILD_COUNT_OFFSET)[0]
     return DirectoryStat(count, unpack_deleted_children(data, offset), _ZXIDS.unpack_from(data, offset)[1])
 
 
 def unpack_version(data: bytes, offset: int) -> int:
     """Return the znode's version from the reply to a GET_DATA."""
-    offset += 4 + len(unpack_node(data, offset)[0]) + 32  # behind the data, two zxids and two times
+    offset += 4 + len(unpack_node(data, offset)[0]) + _VERSION_OFFSET  # the stat follows the data
     return int.from_bytes(data[offset : offset + 4], signed=True)
 
 

@@ -241,10 +241,10 @@ class _CachedQueue:
         self.watchers |= watchers
         is_watched = bool(watchers)
         watch = (children_key(self._directory), self._tell) if is_watched else None
-        data: Request = protocol.GET_DATA, protocol.pack_read(self._directory), on_data, None
+        read_data: Request = protocol.GET_DATA, protocol.pack_read(self._directory), on_data, None
         self._send(
             [
-                data,
+                read_data,
                 (
                     protocol.GET_CHILDREN2,
                     protocol.pack_read(self._directory, is_watched=is_watched),

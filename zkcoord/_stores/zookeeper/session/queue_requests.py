@@ -549,14 +549,15 @@ class QueueRequests:
         directory_reply, error = yield GetACL(path)
         if directory_reply is None:
             return None, error
-        if not any(
-            entry.id.scheme == "digest" and entry.id.id.endswith(":x") for entry in directory_reply[0]
-        ):
-            return directory_reply[0], None
+        directory_acl, _ = directory_reply
+        if not any(entry.id.scheme == "digest" and entry.id.id.endswith(":x") for entry in directory_acl):
+            return directory_acl, None
         member_reply, error = yield GetACL(member)
-        return list(self.acl) if member_reply and sorted(member_reply[0]) == sorted(
-            directory_reply[0]
-        ) else None, error
+        if member_reply:
+            member_acl, _ = member_reply
+            if sorted(member_acl) == sorted(directory_acl):
+                return list(self.acl), error
+        return None, error
 
 
 class _Listing:
