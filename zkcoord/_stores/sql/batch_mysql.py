@@ -1,11 +1,14 @@
 """
 Sends the statements of a `Batch` to MySQL or MariaDB in one round trip.
 
-They form one message, in which each commits by itself, as if it were sent alone. So a batch holds no more row or gap
-locks at a time than a single statement. The first error ends the message, and the rest is sent again.
+A *batch* collects one statement from each of several *operations*, such as acquires and releases, that share
+a connection. The statements form one message, in which each commits by itself, as if it were sent alone. So a
+batch holds no more row or gap locks at a time than a single statement. The first error ends the message, and
+the remaining statements are sent again.
 
-MySQL cannot wait for a row for less than a second, and a fence may lock it for longer. So a probe that does not wait
-precedes each change of a lock's row. If the probe fails, that step runs alone, and the others go on.
+MySQL cannot wait for a row for less than a second, and a user's transaction may lock a lock's row for longer
+(a *fence*). So a probe that does not wait precedes each change of a lock's row. If the probe fails, that
+operation is repeated outside the batch, and the others continue.
 
 This needs mysqlclient, or PyMySQL with ``MULTI_STATEMENTS``. With aiomysql, or behind a proxy such as
 ProxySQL, a process sends three requests at a time instead, as it does with Redlock.
@@ -22,34 +25,45 @@ from zkcoord._stores.sql.errors import classify, is_locked
 from zkcoord._stores.sql.session import BufferedResult, SqlSession, next_result_set, read_all_results
 from zkcoord._stores.sql.tables import prefixed
 
+#: Fails at once if another transaction has locked the row of the lock `name`. It returns no rows.
 _PROBE = "SELECT count(*) INTO @zkcoord FROM zkcoord_locks WHERE name = %(name)s FOR UPDATE NOWAIT"
 
-#: A message that fails after so many seconds has probably waited for the table, and the rest would do so again.
+#: A message that fails after this many seconds has probably waited for the table, and so would the remaining
+#: statements.
 _WAITED_S = 0.9
 
 type Answer = BufferedResult | RunAloneError | None
 
 
 def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]:
-    """A `Send`. The answer None means that nothing was changed, and that the step has to send its own statement."""
+    """
+    Send statements together, and return an answer for each, in their order. Raises the driver's error in an
+    outage.
+
+    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be
+    repeated outside the batch; or None if nothing was changed, and the operation has to send the statement
+    itself.
+    """
     answers: list[Answer] = []
-    while rest := statements[len(answers) :]:
+    while remaining := statements[len(answers) :]:
         began = clock.now()
         try:
-            _send(session, rest, answers)
+            _send(session, remaining, answers)
         except Exception as error:
             if is_locked(error):
-                failed = 1 if clock.now() < began + _WAITED_S else len(statements) - len(answers)
-                answers += [RunAloneError() for _ in range(failed)]
+                blocked_count = 1 if clock.now() < began + _WAITED_S else len(statements) - len(answers)
+                answers += [RunAloneError() for _ in range(blocked_count)]
             elif classify(error) is ErrorKind.OUTAGE:
                 raise
-            else:  # Each step handles its own error, such as a missing table.
+            else:  # Each operation handles its own error, such as a missing table.
                 answers += [None] * (len(statements) - len(answers))
     return answers
 
 
 def _send(session: SqlSession, statements: list[Statement], answers: list[Answer]) -> None:
-    """Send one message, and append the results up to the first error."""
+    """
+    Send one message, and append the results to `answers`. Raises the error of the first statement that fails.
+    """
     probe = session.tag + prefixed(_PROBE, prefix_of(session))
     parts: list[Statement] = []
     for text, values in statements:
@@ -61,4 +75,4 @@ def _send(session: SqlSession, statements: list[Statement], answers: list[Answer
             if number:
                 next_result_set(cursor)
             answers.append(read_all_results(cursor, text))
-            session.on_reply()  # on a slow disk, the commits add up
+            session.on_reply()  # restarts the timeout, since on a slow disk the commits add up

@@ -1,15 +1,18 @@
 """
 Sends the statements of a `Batch` to PostgreSQL in one round trip.
 
-They form one message, which the server runs as one transaction. It begins only when the whole message has arrived, so
-a client that is paused or cut off keeps no row locked. That would not hold for psycopg's pipeline mode.
+A *batch* collects one statement from each of several *operations*, such as acquires and releases, that share
+a connection. The statements form one message, which the server runs as one transaction. It begins only when
+the whole message has arrived, so a client that is paused or cut off keeps no row locked. That would not hold
+for psycopg's pipeline mode.
 
-A driver may return only the last result of such a message. So each statement appends its rows to a setting of the
-transaction, as JSON, and the last statement reads that. asyncpg returns no rows at all, so with drivers for
-asyncio that statement sends them as a notice.
+A driver may return only the last result of such a message. So each statement appends its rows as JSON to
+``zkcoord.answers``, a setting of the transaction, and the last statement reads that setting. asyncpg returns
+no rows at all, so with drivers for asyncio the last statement sends the setting as a notice.
 
-The statements run in the order of their locks' names, so that two batches lock rows in the same order. A batch waits
-only briefly for a row. After that, it is halved until the blocked statement is found, whose step then runs alone.
+The statements run in the order of their locks' names, so that two batches lock rows in the same order. A
+batch waits only briefly for a row. After that, it is halved until the blocked statement is found, whose
+operation is then repeated outside the batch.
 """
 
 import json
@@ -24,14 +27,17 @@ from zkcoord._stores.leases.error_kinds import ErrorKind
 from zkcoord._stores.sql.errors import classify, code_of, is_locked
 from zkcoord._stores.sql.session import BufferedResult, SqlSession, next_row
 
-#: A statement's text, as for `SqlSession.run`, and its values.
+#: A statement's text, which begins with the session's tag and has ``%(name)s`` placeholders, and its values.
 type Statement = tuple[str, dict[str, Any]]
 
+#: Begins a message: limits the wait for a row, and empties the setting.
 _BEGIN = "SET LOCAL lock_timeout = '100ms'; SET LOCAL zkcoord.answers = ''"
+#: Appends a comma to the setting, and then the rows of the subquery `answer` as a JSON array.
 _APPEND = (
     "SELECT set_config('zkcoord.answers', concat(current_setting('zkcoord.answers'), ',',"
     " coalesce(json_agg(answer), '[]')), true) IS NULL FROM answer"
 )
+#: These end a message. They return the setting as a row, or as a notice that begins with "zkcoord".
 _END = "SELECT current_setting('zkcoord.answers')"
 _END_AS_NOTICE = "DO $$ BEGIN RAISE INFO 'zkcoord%', current_setting('zkcoord.answers'); END $$"
 
@@ -45,22 +51,34 @@ _MOST_PREPARED = 64
 def send_batch(
     session: SqlSession, statements: list[Statement]
 ) -> list[BufferedResult | RunAloneError | None]:
-    """A `Send`. The answer None means that nothing was changed, and that the step has to send its own statement."""
+    """
+    Send statements together, and return an answer for each, in their order. Raises the driver's error in an
+    outage.
+
+    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be
+    repeated outside the batch; or None if nothing was changed, and the operation has to send the statement
+    itself.
+    """
     order = sorted(range(len(statements)), key=lambda number: statements[number][1]["name"])
     answers = dict(zip(order, _send(session, [statements[number] for number in order]), strict=True))
     return [answers[number] for number in range(len(statements))]
 
 
 def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResult | RunAloneError | None]:
+    """
+    Send sorted statements as one message, or in halves if one is blocked. Return `send_batch`'s answer for
+    each.
+    """
     try:
         return [*map(BufferedResult, _rows_of_each(session, statements))]
     except Exception as error:
-        if code_of(error) == "26000":  # psycopg deallocates all prepared statements after a rollback
+        # 26000 means an unknown prepared statement. psycopg deallocates all of them after a rollback.
+        if code_of(error) == "26000":
             session.prepared.clear()
         if not is_locked(error):
             if classify(error) is ErrorKind.OUTAGE:
                 raise
-            return [None] * len(statements)  # Each step handles its own error, such as a missing table.
+            return [None] * len(statements)  # Each operation handles its own error, such as a missing table.
     if len(statements) == 1:
         return [RunAloneError()]
     half = len(statements) // 2
@@ -68,6 +86,7 @@ def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResu
 
 
 def _rows_of_each(session: SqlSession, statements: list[Statement]) -> list[list[Any]]:
+    """Run the statements as one message, and return a list of rows for each statement."""
     session.replan_if_due(len(statements))
     statements = [(_for_batch(session, text, values), values) for text, values in statements]
     run = _run_on_bridge if hasattr(session.raw, "bridged_dialect") else _run_on_cursor
@@ -77,7 +96,7 @@ def _rows_of_each(session: SqlSession, statements: list[Statement]) -> list[list
 
 
 def _run_on_cursor(session: SqlSession, statements: list[Statement]) -> str:
-    """Run the statements with psycopg or psycopg2, and return the setting."""
+    """Run the statements with psycopg or psycopg2, and return the text of the setting ``zkcoord.answers``."""
     is_psycopg2 = session.driver_name == "psycopg2"
     cursor = session.raw.cursor() if is_psycopg2 else sys.modules["psycopg"].ClientCursor(session.raw)
     texts = [cursor.mogrify(text, values) for text, values in statements]
@@ -90,7 +109,9 @@ def _run_on_cursor(session: SqlSession, statements: list[Statement]) -> str:
 
 
 def _run_on_bridge(session: SqlSession, statements: list[Statement]) -> str:
-    """Run the statements with a driver for asyncio, and return the setting."""
+    """
+    Run the statements with a driver for asyncio, and return the text of the setting ``zkcoord.answers``.
+    """
     texts = [text % {name: _literal(value) for name, value in values.items()} for text, values in statements]
     notices = session.raw.run_script(session.tag + ";".join([_BEGIN, *texts, _END_AS_NOTICE]))
     for notice in notices:
@@ -100,14 +121,22 @@ def _run_on_bridge(session: SqlSession, statements: list[Statement]) -> str:
 
 
 def _literal(value: object) -> str:
-    """Return text or a number in SQL. With ``E``, a backslash means the same under any setting of the server."""
+    """
+    Return text or a number as an SQL literal. With ``E``, a backslash means the same under any server
+    setting.
+    """
     if isinstance(value, str):
         return "CAST(E'" + value.replace("\\", "\\\\").replace("'", "''") + "' AS text)"
     return f"CAST('{value!r}' AS {_TYPES[type(value)]})"
 
 
 def _for_batch(session: SqlSession, text: str, values: dict[str, Any]) -> str:
-    """Return a statement as a batch sends it: prepared if the session allows, since planning it costs most."""
+    """
+    Return the text by which a batch runs a statement, and appends its rows to the setting.
+
+    If the session allows, the statement is prepared at its first use, and the text is an ``EXECUTE``, since
+    planning costs more than anything else.
+    """
     query = _appending_rows(text.removeprefix(session.tag))
     if not session.prepares_statements:
         return query
@@ -125,23 +154,29 @@ def _for_batch(session: SqlSession, text: str, values: dict[str, Any]) -> str:
 
 
 def _listed(words: list[str]) -> str:
+    """Return the words as a list in parentheses; empty if there are none."""
     return f"({', '.join(words)})" if words else ""
 
 
 def _values(columns: list[tuple[str, Any]]) -> list[Any]:
+    """Convert a JSON object, which is one row, to the list of its values."""
     return [value for _, value in columns]
 
 
 @lru_cache(maxsize=256)
 def _appending_rows(text: str) -> str:
-    """Rewrite a statement so that it appends its rows to the setting; a row for each change if it returns none."""
+    """
+    Rewrite a statement so that it appends its rows to the setting.
+
+    A write without ``RETURNING`` appends a row for each row that it changes, which gives its row count.
+    """
     outline = text
     count = 1
     while count:  # Blank out all that stands in parentheses, to find where the statement's own WITH ends.
         outline, count = re.subn(r"\([^()]*\)", lambda part: " " * len(part[0]), outline)
     start = next(re.finditer(r"\b(SELECT|INSERT|UPDATE|DELETE)\b", outline)).start()
-    earlier = text[:start].strip()
+    with_clause = text[:start].strip()
     main = text[start:]
     if not main.startswith("SELECT") and "RETURNING" not in outline:
         main += " RETURNING 1"
-    return f"{earlier + ',' if earlier else 'WITH'} answer AS ({main}) {_APPEND}"
+    return f"{with_clause + ',' if with_clause else 'WITH'} answer AS ({main}) {_APPEND}"

@@ -1,17 +1,18 @@
 """
-Limits a connect to a host that has died without closing its port, or tells the user how to.
+Limits how long a connect waits for a host that has died without closing its port, or tells the user how to.
 
-By default, libpq waits two minutes for such a host before it tries the next one, and such connects use up the pool's
-threads. ``tcp_user_timeout`` ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow
-login.
+By default, PostgreSQL's client library libpq waits two minutes for such a host before it tries the next one,
+and such connects use up the threads of zkcoord's connection pool. So zkcoord adds a *limit*, the option
+``tcp_user_timeout``. That ends only a connect that gets no packet back; ``connect_timeout`` would also end a
+slow login.
 
-The limit ends with the session's set-up, since the pool aborts a statement that is late, or `is_past_tcp_timeout`. On
-an open connection, it would make the kernel give up a close during a short outage, and the server would keep that
-session for hours. Under gevent, a driver that waits in C keeps the limit all the same: it also stops the greenlet that
-would abort it.
+The limit is removed once the session is set up, since the pool then aborts a statement that is late, or whose
+connection `is_past_tcp_timeout`. On an open connection, the limit would make the kernel give up a close
+during a short outage, and the server would keep that session for hours. Under gevent, a driver that waits in
+C keeps the limit all the same, because it also stops the greenlet that would abort it.
 
-No limit is added if the user's options, environment or service file set either of the two. Nor is one added for a
-system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
+No limit is added if the user's options, environment or service file set either of the two options. Nor is one
+added for a system-wide service, unless ``PGSYSCONFDIR`` says where its file is.
 """
 
 import os
@@ -34,18 +35,22 @@ _FOR_ASYNCPG = (
 
 _LIMIT_MS = 1000 * DEAD_HOST_TIMEOUT_S
 
-#: The drivers' connections whose ``tcp_user_timeout`` is ours to lift: not the user's, and not needed for good.
+#: The drivers' connections to which zkcoord has added the limit, and from which it may remove it.
 _limited: WeakSet[Any] = WeakSet()
 
 
 def connect_with_tcp_timeout(
     connect: Callable[[Mapping[str, Any]], Any], driver: str, options: Mapping[str, Any]
 ) -> Any:
-    """Return a connection that is made `with_tcp_timeout`. Call `remove_tcp_timeout` once it is set up."""
-    limited = with_tcp_timeout(driver, options)
-    connection = connect(limited)
+    """
+    Return ``connect(options)``, with the limit added to the options where that is possible.
+
+    `driver` is the driver's name. Call `remove_tcp_timeout` once the connection is set up.
+    """
+    limited_options = with_tcp_timeout(driver, options)
+    connection = connect(limited_options)
     is_async = hasattr(connection, "driver_connection")  # SQLAlchemy's adapter; it waits on an event loop
-    if limited is not options and (is_async or not _blocks_gevent(driver)):
+    if limited_options is not options and (is_async or not _blocks_gevent(driver)):
         with suppress(TypeError):  # a tracer's proxy may allow no weak reference
             _limited.add(getattr(connection, "driver_connection", connection))
     return connection
@@ -77,9 +82,10 @@ def tcp_timeout_restored(connection: Any) -> Iterator[None]:
 
 def is_past_tcp_timeout(connection: Any) -> bool:
     """
-    Whether the limit would end a connection by now, had it not been lifted.
+    Return whether the limit would have ended this connection by now, had it not been removed.
 
-    Never for other connections. In a short outage, their replacement would fail at the user's connect timeout.
+    Always False for a connection that never had zkcoord's limit. If such a connection were given up in a
+    short outage, its replacement would fail at the user's connect timeout.
     """
     connection = getattr(connection, "driver_connection", connection)
     with signals.ignoring_errors():  # it is closed or has a Unix socket, or a proxy has no hash
@@ -88,63 +94,84 @@ def is_past_tcp_timeout(connection: Any) -> bool:
 
 
 def _set_limit(connection: Any, limit_ms: int) -> None:
+    """Set ``TCP_USER_TIMEOUT`` on the socket of a connection that is in `_limited`. 0 removes the limit."""
     connection = getattr(connection, "driver_connection", connection)
     with suppress(OSError, TypeError):  # a Unix socket has no such option, and a proxy may have no hash
         if connection in _limited:
-            with socket.socket(fileno=socket.dup(connection.fileno())) as end:
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
+            with socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
+                duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
 
 
 def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
     if not _has_user_timeout(driver):
         return options
-    given = _libpq_settings(driver, options)
-    if given.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
+    setting_names = _libpq_settings(driver, options)
+    if setting_names.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
         return {**options, "tcp_user_timeout": _LIMIT_MS}
     return options
 
 
 def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
-    """As `PoolBackend.connect_timeout_hint`. `driver` is empty for a function; all drivers for threads have the same
-    setting."""
-    given = {name: value for name, value in options.items() if value not in (None, 0, "0")}
+    """
+    Return how the user can limit a connect that hangs; "" if the driver's options have a limit, or need none.
+
+    `driver` is empty for the user's function, whose driver is unknown: all drivers for threads have the same
+    setting.
+    """
+    set_options = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
-        return "" if "timeout" in given else _FOR_ASYNCPG
+        return "" if "timeout" in set_options else _FOR_ASYNCPG
     if driver == "pymysql" or "sqlite" in driver:  # PyMySQL's default is 10 s
         return ""
-    names = given.keys() if "mysql" in driver.lower() else _libpq_settings(driver, given)
+    names = set_options.keys() if "mysql" in driver.lower() else _libpq_settings(driver, set_options)
     has_keepalives = options.get("keepalives") not in (0, "0")  # without them, libpq sets no TCP option
     is_limited = "connect_timeout" in names or ("tcp_user_timeout" in names and has_keepalives)
     return "" if is_limited else "give the client a connect timeout, such as connect_timeout=2"
 
 
 def options_in(uses: Iterable[Any]) -> dict[str, Any]:
-    """Return the options that a function seems to pass to its driver. `uses` is the result of `dependencies_of`."""
-    found: dict[str, Any] = {}
-    for one in uses:
-        kind = type(one)  # `isinstance` wakes lazy objects
+    """
+    Guess the options that a function passes to its driver, from the result of `dependencies_of` for it.
+
+    Dictionaries count with their items, and connection strings with their ``name=value`` pairs. A string that
+    could be the name of a keyword argument counts as an option with the value True.
+    """
+    options: dict[str, Any] = {}
+    for dependency in uses:
+        kind = type(dependency)  # `isinstance` would load lazy objects
         if issubclass(kind, dict):
-            found |= one
+            options |= dependency
         elif kind in (list, tuple, CodeType):  # the constants of code include the names of keyword arguments
-            found |= options_in(getattr(one, "co_consts", one))
+            options |= options_in(getattr(dependency, "co_consts", dependency))
         elif kind is str:
-            found |= {one: True} if one.isidentifier() else dict(re.findall(r"\b(\w+) *= *([\w.-]+)", one))
-    return found
+            options |= (
+                {dependency: True}
+                if dependency.isidentifier()
+                else dict(re.findall(r"\b(\w+) *= *([\w.-]+)", dependency))
+            )
+    return options
 
 
 def _libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
-    """Return the names of the settings in effect. ``service`` is among them if its definition was not found."""
-    given = {name for name, value in options.items() if value is not None} - {"service"}
+    """
+    Return the names of libpq's settings that the options, the service file and the environment set.
+
+    ``service`` is among them only if a service is named whose definition was not found.
+    """
+    names = {name for name, value in options.items() if value is not None} - {"service"}
     if service := options.get("service") or os.environ.get("PGSERVICE"):
         # psycopg 3 times a connect itself, and does not read the file for that.
-        given |= _of_service(service) - ({"connect_timeout"} if driver == "psycopg" else set())
+        names |= _of_service(service) - ({"connect_timeout"} if driver == "psycopg" else set())
     if os.environ.get("PGCONNECT_TIMEOUT"):
-        given.add("connect_timeout")
-    return given
+        names.add("connect_timeout")
+    return names
 
 
 def _of_service(service: str) -> set[str]:
+    """
+    Return the names of the settings of a service in ``pg_service.conf``; only ``service`` if it is not found.
+    """
     files = [os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")]
     if directory := os.environ.get("PGSYSCONFDIR"):  # only libpq knows its default
         files.append(os.path.join(directory, "pg_service.conf"))
@@ -156,6 +183,7 @@ def _of_service(service: str) -> set[str]:
 
 
 def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
+    """Yield the text before the ``=`` of each line in one section of an INI file."""
     is_inside = False
     for line in map(str.strip, lines):
         if line.startswith("["):
@@ -165,7 +193,10 @@ def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
 
 
 def _has_user_timeout(driver: str) -> bool:
-    """Whether the option works here. It would fail each connect with libpq 11, or on a kernel that lacks it."""
+    """
+    Whether ``tcp_user_timeout`` works here. It would fail each connect with libpq 11, or on a kernel without
+    it.
+    """
     if driver in ("psycopg", "psycopg2") and has_tcp_user_timeout():
         with signals.ignoring_errors():
             module = sys.modules[driver]

@@ -1,4 +1,8 @@
-"""Tells from their settings whether two engines lead to the same tables. An application factory makes a new one."""
+"""
+Tells from their settings whether two SQLAlchemy engines point to the same tables, without connecting.
+
+Comparing the objects would not do, since an application factory makes a new engine at each call.
+"""
 
 from typing import Any
 
@@ -13,9 +17,14 @@ _CHOOSING = {
 
 
 def destination_of(engine: Any) -> object:
-    """Return a value that is equal for engines that differ only in what moves no table, such as pools and passwords."""
-    # `check_engine` has reported its lack
+    """
+    Return a value that is equal for two engines if all their settings that can choose the tables are equal.
+
+    Pools and passwords do not count. A custom ``creator`` and the user's listeners count with their code and
+    the variables that they read.
+    """
     url = engine.url
+    # The attribute is private. If SQLAlchemy lacks it, `check_engine` has reported that.
     creator = getattr(engine.pool, "_creator", None)
     options = {
         "host": url.host,
@@ -24,21 +33,27 @@ def destination_of(engine: Any) -> object:
         "database": url.database,
         **url.query,
     }
-    own_creator = []
+    creator_dependencies = []
+    # SQLAlchemy's default creator has the driver's arguments in its closure.
     if getattr(creator, "__qualname__", "") == "create_engine.<locals>.connect":
-        for one in dependencies_of(creator):
-            if isinstance(one, dict):
-                options |= one  # these have ``connect_args``
-            elif isinstance(one, list | tuple) and engine.name == "sqlite":
-                options["database"] = one[0]  # the absolute path
+        for dependency in dependencies_of(creator):
+            if isinstance(dependency, dict):
+                options |= dependency  # these have ``connect_args``
+            elif isinstance(dependency, list | tuple) and engine.name == "sqlite":
+                options["database"] = dependency[0]  # the absolute path
     else:
-        own_creator = dependencies_of(creator)
+        creator_dependencies = dependencies_of(creator)
     chosen = {_CHOOSING[name]: str(value) for name, value in options.items() if name in _CHOOSING and value}
     events = engine.pool.dispatch
     listeners = [*engine.dialect.dispatch.do_connect, *events.connect, *events.checkout]
-    kind = "mysql" if engine.name == "mariadb" else engine.name
+    dialect_name = "mysql" if engine.name == "mariadb" else engine.name
     # A listener may take the schema from any object that it uses.
-    return kind, chosen, own_creator, [dependencies_of(one) for one in listeners if not _is_sqlalchemys(one)]
+    return (
+        dialect_name,
+        chosen,
+        creator_dependencies,
+        [dependencies_of(listener) for listener in listeners if not _is_sqlalchemys(listener)],
+    )
 
 
 def _is_sqlalchemys(function: object) -> bool:

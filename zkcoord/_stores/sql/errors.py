@@ -1,8 +1,12 @@
 """
-Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate messages.
+Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate
+messages.
 
-Text decides only where there is no telling code. libpq reports none for a failed connect, poolers use one code for all
-their errors, and drivers have none for the settings that they refuse themselves.
+The resulting `ErrorKind` tells the caller whether waiting can help, as in an outage, or a setting is wrong.
+
+The text decides only where the code says too little. libpq reports no code for a failed connect, poolers such
+as pgbouncer use one code for all their errors, and drivers have none for the settings that they refuse
+themselves.
 """
 
 import re
@@ -46,7 +50,8 @@ _POSTGRES = {
     ),
 }
 
-#: MySQL and MariaDB, by number. One that is marked is unused on the other server, or means what zkcoord never causes.
+#: MySQL and MariaDB, by number. A number that is marked with one server is unused on the other, or means an
+#: error there that zkcoord never causes.
 _MYSQL = {
     ErrorKind.BLOCKED: (
         "1205",  # ER_LOCK_WAIT_TIMEOUT
@@ -147,6 +152,7 @@ _SQLITE = {
     ErrorKind.OUTAGE: ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_NOMEM"),
 }
 
+#: The kind of each code in the tables above.
 _VERDICTS = {
     code: verdict
     for table in (_POSTGRES, _MYSQL, _PROXYSQL, _SQLITE)
@@ -207,7 +213,7 @@ _READ_ONLY_ENGINE = re.compile(r"\(errno: 165\b")
 #: MySQL's drivers give these numbers to errors of their own, whose names begin with CR_.
 _OF_CLIENTS = re.compile(r"0|2\d\d\d")
 
-# PyMySQL needs the module cryptography to send a password.
+# Texts that mean a wrong login or setting. PyMySQL needs the module cryptography to send a password.
 _REFUSED = re.compile(
     "authentication failed|no password supplied|pg_hba.conf|not permitted to log in|permission denied"
     "|'cryptography' package is required|invalid (connection option|\\w+ value)|connection info string"
@@ -227,7 +233,7 @@ _REFUSED = re.compile(
     "|password gagal|autoryzacja hasłem|senha falhou|şifre doğrula|密码认证|密碼驗證"
 )
 
-#: What libpq passes on from a server stands after the severity and two spaces.
+#: Captures a message that libpq passes on from a server, which stands after the severity and two spaces.
 _OF_SERVER = re.compile(r"[^\s:]+ ?: {2}(.+)", re.DOTALL)
 
 #: A lack of memory or disk space at a login, which has no code, or under a general code, such as MySQL's "cannot
@@ -243,7 +249,8 @@ _EXHAUSTED = re.compile(
 
 _STARTING = re.compile("starting up|not yet accepting connections")
 
-#: In the words of PostgreSQL and its poolers: starting, stopping, recovering, full, or waiting for a server.
+#: Texts of temporary errors, in the words of PostgreSQL and its poolers: starting, stopping, recovering,
+#: full, or waiting for a server.
 _PASSES = re.compile(
     r"(?i)database system|not currently accepting|shutting down|terminating connection|too many|slots are reserved"
     r"|no more connections|max\w* ?(client|conn)|time.?out|timed.out|try again|retry|crashed|are down|is paused"
@@ -283,33 +290,43 @@ def code_of(error: BaseException) -> str:
 
 
 def classify(error: Exception) -> ErrorKind:
-    """As `Backend.classify`."""
+    """
+    Return the kind of an error that a connect or a statement has raised.
+
+    A listed code decides first, and then the text. An unrecognized error is `UNKNOWN` if a server has sent
+    it, and an `OUTAGE` if no server has replied.
+    """
     # SQLAlchemy's adapter for asyncpg raises errors of its own from the driver's.
-    errors = [one for one in (error, error.__cause__) if one is not None]
+    errors = [exception for exception in (error, error.__cause__) if exception is not None]
     code = next(filter(None, map(code_of, errors)), "")
     text = "\n".join(map(describe_error, errors))
-    verdict = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or ErrorKind.UNKNOWN
-    if verdict is not ErrorKind.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
-        return verdict
+    kind = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or ErrorKind.UNKNOWN
+    if kind is not ErrorKind.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
+        return kind
     if _EXHAUSTED.search(text) or refuses_writes(error):
         return ErrorKind.OUTAGE
     if _REFUSED.search(text):
         return ErrorKind.REFUSED
     if _STARTING.search(text):
         return ErrorKind.STARTING
-    said = _OF_SERVER.search(text)
-    has_answered = said or (code and code != _CANNOT_CONNECT and not _OF_CLIENTS.fullmatch(code))
+    server_message = _OF_SERVER.search(text)
+    has_replied = server_message or (code and code != _CANNOT_CONNECT and not _OF_CLIENTS.fullmatch(code))
     # A code that is not listed says more than its text, unless it is one that poolers use for all their errors.
     is_vague = not code or code[:2] in _VAGUE or code in _VAGUE
-    if has_answered and not (is_vague and _PASSES.search(said[1] if said else text)):
+    if has_replied and not (is_vague and _PASSES.search(server_message[1] if server_message else text)):
         return ErrorKind.UNKNOWN
     return ErrorKind.OUTAGE
 
 
 def refuses_writes(error: Exception) -> bool:
-    """As `PoolBackend.refuses_writes`."""
-    errors = (one for one in (error, error.__cause__) if one is not None)
-    return any(code_of(one) in _REFUSES_WRITES or _READ_ONLY_ENGINE.search(str(one)) for one in errors)
+    """
+    Whether the error says that the server is read-only or its disk is full. The connection stays usable.
+    """
+    errors = (exception for exception in (error, error.__cause__) if exception is not None)
+    return any(
+        code_of(exception) in _REFUSES_WRITES or _READ_ONLY_ENGINE.search(str(exception))
+        for exception in errors
+    )
 
 
 def is_missing_table(error: Exception) -> bool:

@@ -1,15 +1,24 @@
 """
-`ConnectFunction`: keeps the locks of the user's function in one database.
+`ConnectFunction`: makes sure that the user's connect function, given as ``client=``, keeps its locks in one
+database.
 
-zkcoord calls the function for each new connection, and its variables may have changed by then. That is right for a new
-password, or for the host that has taken over. It is wrong for the next tenant of a loop: a lock would get two holders.
+zkcoord calls the function for each new connection, and its variables may have changed by then. Following the
+change is right for a new password, or for the host that has taken over in a failover. It is wrong for
+``lambda: connect(dsn)`` in a loop over tenants, once `dsn` is the next tenant's: a lock would get two
+holders.
 
-* Locks whose functions were alike share connections. If the first has changed, one that has not connects.
-* Each connection must lead to the database of the one before. After a change, that includes the search path.
-* Another host counts as a failover, unless a *loop variable* has changed. That is one which had changed in a function
-  by the time its scope made the next function of the same code.
-* A first connection has none to compare with. It is refused if a loop variable has changed, or if a change has brought
-  in the name of its database.
+A function's *dependencies* are its code and the values that it reads: arguments, closure and globals. Its
+*fingerprints* are one comparable value for each dependency, and a function has *changed* if they differ from
+those that it had when the lock got it. A *loop variable* is a dependency that had changed in a function by
+the time its scope made the next function of the same code.
+
+* Locks whose functions had equal fingerprints share connections. If the first function has changed, an
+  unchanged one connects instead.
+* Each connection must reach the database of the previous connection. After a change, that includes the search
+  path.
+* Another host counts as a failover, unless a loop variable has changed.
+* A first connection has no previous one to compare with. It is refused if a loop variable has changed, or if
+  a changed value names the connection's database and did not before.
 
 A change that may be a failover is followed, and logged.
 """
@@ -32,6 +41,7 @@ from zkcoord._stores.sql.sources import connect_from_function
 from zkcoord._stores.sql.variables import copy_dependencies, fingerprint
 from zkcoord.errors import ConfigError
 
+# The fingerprints of a function's dependencies, in order.
 type Marks = Sequence[object]
 
 _REMEDY = "pass a URL, or functools.partial(connect, dsn)"
@@ -46,7 +56,9 @@ _DOUBT = (
 
 
 class DatabaseLocation(NamedTuple):
-    """Where a connection leads. On SQLite, `database` is the file."""
+    """
+    The server, database and search path that a connection has reached. On SQLite, `database` is the file.
+    """
 
     server: object
     database: str
@@ -55,7 +67,13 @@ class DatabaseLocation(NamedTuple):
 
 @dataclass
 class _FunctionHistory:
-    """What is known of the functions of one code. `loop_variables` are indexes into their marks."""
+    """
+    What is known about the functions that share one code object.
+
+    Attributes:
+        newest: a weak reference to the last such function that a lock got.
+        loop_variables: the indexes of the loop variables among the functions' dependencies.
+    """
 
     newest: Callable[[], FunctionType | None]
     loop_variables: frozenset[int] = frozenset()
@@ -63,89 +81,114 @@ class _FunctionHistory:
 
 _made: WeakKeyDictionary[CodeType, _FunctionHistory] = WeakKeyDictionary()
 
-#: The marks of each function when a lock first got it.
+#: The fingerprints of each function when a lock first got it.
 _first_marks: WeakKeyDictionary[FunctionType, Marks] = WeakKeyDictionary()
 
-#: For each key of a client, the functions that had it, by their ids.
+#: For each tuple of fingerprints, the living functions that had it when a lock got them, by their ids.
 _alike: WeakValueDictionary[object, WeakValueDictionary[int, FunctionType]] = WeakValueDictionary()
 
 
 class ConnectFunction:
     """
-    One client's function. Needs no lock: each change is one assignment.
+    One client's connect function. Needs no mutex: each change is one assignment.
 
     Args:
-        uses: its `copy_dependencies`.
-        marks: the `fingerprint` of each.
+        dependencies: the function's dependencies now, from `copy_dependencies`.
+        fingerprints: the `fingerprint` of each dependency.
     """
 
     def __init__(self, function: Any, uses: list[Any], marks: Marks) -> None:
         self._function = function
         self._uses = uses
         self._marks = marks
-        self._place: DatabaseLocation | None = None
+        self._place: DatabaseLocation | None = None  # that of the last connection that passed `check`
         self._alike = _alike.get(marks) or _alike.setdefault(marks, WeakValueDictionary())
         if type(function) is FunctionType:
             _note(function, marks)
             self._alike[id(function)] = function
 
     def connect(self, key: object) -> tuple[Any, Any]:
-        """Return the function that has connected, and its new connection. `key` is as for `connect_from_function`."""
-        own = self._function
-        if changed := _changed(self._marks, _marks_of(own)):
-            others = (reference() for reference in self._alike.valuerefs())
-            if other := next((one for one in others if one and _marks_of(one) == self._marks), None):
+        """
+        Connect, and return the function that was used and its new connection.
+
+        If this client's function has changed, an unchanged function with the original fingerprints is tried
+        first. `key` identifies the client's settings, so that `connect_from_function` checks them only once.
+        """
+        own_function = self._function
+        if changed := _changed(self._marks, _marks_of(own_function)):
+            candidates = (reference() for reference in self._alike.valuerefs())
+            if unchanged_function := next(
+                (candidate for candidate in candidates if candidate and _marks_of(candidate) == self._marks),
+                None,
+            ):
                 try:
-                    return other, connect_from_function(other, key)
-                except Exception as error:  # unless the change is a loop's, it may have missed a new password
+                    return unchanged_function, connect_from_function(unchanged_function, key)
+                except Exception as error:
                     signals.reraise_if_from_handler(error)
-                    if changed & _loop_variables(own):
+                    # Unless a loop has made the change, the unchanged function may have missed a new
+                    # password.
+                    if changed & _loop_variables(own_function):
                         raise
-        return own, connect_from_function(own, key)
+        return own_function, connect_from_function(own_function, key)
 
     def check(self, function: Any, connection: Any) -> None:
-        """Raise unless a new `SqlSession` or `SqliteFile` of that function may keep this client's locks."""
-        before = self._place
-        now = _place_of(connection)
-        uses = copy_dependencies(function)
-        changed = _changed(self._marks, [*map(fingerprint, uses)])
-        if before is not None and (
-            now.database != before.database or (changed and now.schemas != before.schemas)
+        """
+        Raise `ConfigError` if a new connection may have reached another database than this client's locks are
+        in.
+
+        `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. A change that may be a
+        failover only logs a warning.
+        """
+        previous = self._place
+        location = _place_of(connection)
+        dependencies = copy_dependencies(function)
+        changed = _changed(self._marks, [*map(fingerprint, dependencies)])
+        if previous is not None and (
+            location.database != previous.database or (changed and location.schemas != previous.schemas)
         ):
             raise ConfigError(_MOVED.format(_where(function)))
-        if changed and now != before:
+        if changed and location != previous:
             if changed & _loop_variables(function):
                 raise ConfigError(_IN_LOOP.format(_where(function)))
-            if before is None and any(_brings_in(self._uses[at], uses[at], now) for at in changed):
+            if previous is None and any(
+                _brings_in(self._uses[index], dependencies[index], location) for index in changed
+            ):
                 raise ConfigError(_MOVED.format(_where(function)))
             warn_once("settings.doubtful", "client", _DOUBT.format(_where(function)))
-        self._place = now
+        self._place = location
 
 
-def _note(function: FunctionType, marks: Marks) -> None:
+def _note(function: FunctionType, fingerprints: Marks) -> None:
     """
-    Learn the loop variables of a function's code, and raise if one has changed since a lock first got this function.
+    Record that a lock has got this function, and learn the loop variables of the function's code.
 
-    A job reads its client at each run, and so does a lock after a fork.
+    Raises `ConfigError` if a loop variable has changed since a lock first got this function. A function can
+    come here again, since a job reads its client at each run, and so does a lock after a fork.
     """
-    first = _first_marks.setdefault(function, marks)
-    made = _made.get(function.__code__) or _made.setdefault(
+    first_fingerprints = _first_marks.setdefault(function, fingerprints)
+    history = _made.get(function.__code__) or _made.setdefault(
         function.__code__, _FunctionHistory(ref(function))
     )
-    if first is not marks:
-        if _changed(first, marks) & made.loop_variables:
+    if first_fingerprints is not fingerprints:
+        if _changed(first_fingerprints, fingerprints) & history.loop_variables:
             raise ConfigError(_IN_LOOP.format(_where(function)))
         return
-    earlier = made.newest()
-    made.newest = ref(function)
-    if earlier is not None and _first_marks[earlier] != marks and _share_a_scope(earlier, function):
-        made.loop_variables |= _changed(_first_marks[earlier], _marks_of(earlier))
+    earlier_function = history.newest()
+    history.newest = ref(function)
+    if (
+        earlier_function is not None
+        and _first_marks[earlier_function] != fingerprints
+        and _share_a_scope(earlier_function, function)
+    ):
+        history.loop_variables |= _changed(_first_marks[earlier_function], _marks_of(earlier_function))
 
 
-def _share_a_scope(one: FunctionType, other: FunctionType) -> bool:
+def _share_a_scope(function: FunctionType, other: FunctionType) -> bool:
     """Return whether two functions of one code come from a module's top level, or from the same call."""
-    scope = one.__code__.co_qualname.rpartition(".<locals>")[0]
-    cells = zip(one.__code__.co_freevars, one.__closure__ or (), other.__closure__ or (), strict=True)
+    scope = function.__code__.co_qualname.rpartition(".<locals>")[0]
+    cells = zip(
+        function.__code__.co_freevars, function.__closure__ or (), other.__closure__ or (), strict=True
+    )
     shared = {name for name, ours, theirs in cells if ours is theirs}
     if "<locals>" not in scope:
         return not scope or bool(shared)
@@ -157,39 +200,57 @@ def _share_a_scope(one: FunctionType, other: FunctionType) -> bool:
 
 
 def _loop_variables(function: Any) -> frozenset[int]:
-    made = _made.get(function.__code__) if type(function) is FunctionType else None
-    return frozenset() if made is None else made.loop_variables
+    """Return the indexes of the function's dependencies that are known to be loop variables."""
+    history = _made.get(function.__code__) if type(function) is FunctionType else None
+    return frozenset() if history is None else history.loop_variables
 
 
 def _marks_of(function: Any) -> Marks:
+    """Return the fingerprints that the function's dependencies have now."""
     return tuple(map(fingerprint, copy_dependencies(function)))
 
 
 def _changed(old: Marks, new: Marks) -> set[int]:
-    return {at for at, (one, other) in enumerate(zip(old, new, strict=False)) if one != other}
+    """Return the indexes at which two sequences of fingerprints differ."""
+    return {
+        index
+        for index, (old_fingerprint, new_fingerprint) in enumerate(zip(old, new, strict=False))
+        if old_fingerprint != new_fingerprint
+    }
 
 
-def _brings_in(old: object, new: object, place: DatabaseLocation) -> bool:
-    """Return whether a setting names a database or file that it did not name before. One that was unset names none."""
-    path = PurePath(place.database)
-    names = [rf"(?<!\w){re.escape(name)}(?!\w)" for name in (*path.parts[1:], path.name, path.stem) if name]
+def _brings_in(old: object, new: object, location: DatabaseLocation) -> bool:
+    """
+    Return whether a setting's new value names the location's database or file, and its old value did not.
+
+    For a file, the name of one of its directories counts, too. A setting that was unset or empty does not
+    count.
+    """
+    path = PurePath(location.database)
+    patterns = [
+        rf"(?<!\w){re.escape(name)}(?!\w)" for name in (*path.parts[1:], path.name, path.stem) if name
+    ]
     return any(
-        re.search(name, after) and not re.search(name, before)
-        for before, after in _texts(old, new)
-        for name in names
+        re.search(name, new_text) and not re.search(name, old_text)
+        for old_text, new_text in _texts(old, new)
+        for name in patterns
     )
 
 
 def _texts(old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    """Yield the old and the new text of a setting, or of each one in a dictionary."""
+    """
+    Yield the old and the new text of a setting, or of each item of a dictionary, unless the old text is
+    empty.
+    """
     are_dicts = type(old) is type(new) is dict
     for pair in [(old[name], new[name]) for name in old if name in new] if are_dicts else [(old, new)]:
-        before, after = map(fingerprint, pair)
-        if before and isinstance(before, str) and isinstance(after, str):
-            yield before, after
+        old_text, new_text = map(fingerprint, pair)
+        if old_text and isinstance(old_text, str) and isinstance(new_text, str):
+            yield old_text, new_text
 
 
 def _place_of(connection: Any) -> DatabaseLocation:
+    """Return the location of a `SqlSession` or `SqliteFile`. Its server is None if that is unknown."""
     if not isinstance(connection, SqlSession):
         return DatabaseLocation(None, connection.path, "")
     raw = connection.raw
@@ -200,5 +261,6 @@ def _place_of(connection: Any) -> DatabaseLocation:
 
 
 def _where(function: Any) -> str:
+    """Return " at FILE:LINE" for a message about the function; empty if it has no Python code."""
     code = getattr(getattr(function, "func", function), "__code__", None)
     return "" if code is None else f" at {os.path.basename(code.co_filename)}:{code.co_firstlineno}"

@@ -1,4 +1,8 @@
-"""What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections. Nothing changes."""
+"""
+What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections.
+
+The checks change nothing. Each yields a `Finding`, which has a severity, a topic and a text for the operator.
+"""
 
 import os
 import re
@@ -16,7 +20,7 @@ from zkcoord._stores.sql.errors import classify, code_of, is_missing_table, refu
 from zkcoord._stores.sql.session import POOLER_FULL_HINT, SqlSession
 from zkcoord._stores.sql.tables import TABLES, prefixed
 
-#: Each needs one right, and touches no row.
+#: For each privilege, a statement that needs it, and touches no row.
 _TRIALS = {
     "SELECT": "SELECT name FROM {table} WHERE 1 = 0",
     "INSERT": "INSERT INTO {table} SELECT * FROM {table} WHERE 1 = 0",
@@ -24,6 +28,8 @@ _TRIALS = {
     "DELETE": "DELETE FROM {table} WHERE 1 = 0",
 }
 
+#: Returns one row: whether the session is read-only, three settings, the number of replicas, the maximum and
+#: the present number of connections, and how many of zkcoord's tables are unlogged.
 _OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on' AS is_read_only,
  current_setting('fsync') AS fsync, current_setting('synchronous_commit') AS synchronous_commit,
  current_setting('synchronous_standby_names') AS standbys, (SELECT count(*) FROM pg_stat_replication) AS replicas,
@@ -31,12 +37,13 @@ _OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_rea
  (SELECT count(*) FROM pg_class WHERE relpersistence = 'u'
   AND oid IN (to_regclass('zkcoord_locks'), to_regclass('zkcoord_records'))) AS unlogged"""
 
-# Servers differ in which of these they have.
+# Returns the name and value of MySQL's other read-only settings. Servers differ in which of these they have.
 _READ_ONLY_SWITCHES = (
     "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
 )
 
-#: SQLite's errors on a full disk. Like a refused write, they get no advice, which would guess why a statement hangs.
+#: SQLite's errors on a full disk. Like a refused write, they get no hint, which would guess why a statement
+#: hangs.
 _DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
 _FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
@@ -47,13 +54,13 @@ _FULL = 0.8
 #: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.
 _JOURNAL_BYTES = 32 * 1024
 
-#: ext4 keeps about this share of a disk even from root, and at most so many bytes.
+#: ext4 withholds about this share of a disk even from root, but no more than `_EXT4_BYTES`.
 _EXT4_SHARE = 0.03
 _EXT4_BYTES = 16 * 2**20
 
 
 def check_health(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
-    """As `LeaseDriver.check_health`."""
+    """Yield the findings about the server's settings, and then about this user's privileges."""
     if not isinstance(connection, SqlSession):
         yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
         yield from _of_sqlite(connection)
@@ -65,6 +72,7 @@ def check_health(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
 
 
 def _of_sqlite(connection: Any) -> Iterator[Finding]:
+    """Yield a finding if SQLite may be unable to write its file, for lack of permissions or of space."""
     file = ""
     journal = ""
     with signals.ignoring_errors():  # `_check_rights` reports a file that is locked or damaged
@@ -80,6 +88,7 @@ def _of_sqlite(connection: Any) -> Iterator[Finding]:
 
 
 def _check_disk(file: str) -> Iterator[Finding]:
+    """Yield a finding if the disk with this SQLite file is full, or its free space is unknown."""
     free = _free_bytes(os.path.dirname(file))
     if free is None:
         yield Finding(
@@ -90,6 +99,7 @@ def _check_disk(file: str) -> Iterator[Finding]:
 
 
 def _free_bytes(directory: str) -> int | None:
+    """Return how many bytes this user can still write on a directory's disk; None if that is unknown."""
     try:
         disk = shutil.disk_usage(directory)
     except OSError:
@@ -101,8 +111,9 @@ def _free_bytes(directory: str) -> int | None:
 
 
 def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
-    ((is_read_only, fsync, commit, standbys, replicas, most, used, unlogged),) = connection.rows(
-        prefixed(_OF_POSTGRES, prefix_of(connection))
+    """Yield the findings about PostgreSQL: its role, standbys, persistence, pooler and connections."""
+    ((is_read_only, fsync, synchronous_commit, standby_names, replicas, max_connections, used, unlogged),) = (
+        connection.rows(prefixed(_OF_POSTGRES, prefix_of(connection)))
     )
     if is_read_only:
         yield Finding(
@@ -111,11 +122,13 @@ def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
             "this is a standby or a read-only session, which grants no lock: name the primary, or set"
             " default_transaction_read_only = off",
         )
-    elif standbys and commit not in ("off", "local") and not unlogged:
-        yield from _check_standbys(connection, standbys)
-    cures = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (commit == "off")
-    yield _persistence(cures + ["make zkcoord's tables LOGGED"] * bool(unlogged))
-    if replicas and (not standbys or commit in ("off", "local")):
+    elif standby_names and synchronous_commit not in ("off", "local") and not unlogged:
+        yield from _check_standbys(connection, standby_names)
+    remedies = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (
+        synchronous_commit == "off"
+    )
+    yield _persistence(remedies + ["make zkcoord's tables LOGGED"] * bool(unlogged))
+    if replicas and (not standby_names or synchronous_commit in ("off", "local")):
         yield Finding(
             "note",
             "replicas",
@@ -131,11 +144,15 @@ def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "pooler", "none: a release wakes the next waiter")
-    yield _connections(int(used or 0), int(most))
+    yield _connections(int(used or 0), int(max_connections))
 
 
 def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
-    """Check that commits get their confirmations. `names` is such as ``a, b`` or ``ANY 2 (a, b, c)``."""
+    """
+    Yield a finding if commits may lack the synchronous standbys that must confirm them.
+
+    `names` is the value of ``synchronous_standby_names``, such as ``a, b`` or ``ANY 2 (a, b, c)``.
+    """
     number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
     needed = int(number[1]) if number else 1
     # Without pg_read_all_stats, the state is NULL, and each standby counts.
@@ -157,7 +174,8 @@ def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
 
 
 def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
-    ((is_read_only, flush, most, session),) = connection.rows(
+    """Yield the findings about MySQL or MariaDB: its role, persistence, Galera, proxy and connections."""
+    ((is_read_only, flush, max_connections, session_id),) = connection.rows(
         "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
     )
     if str(is_read_only) not in ("0", "OFF"):
@@ -175,7 +193,7 @@ def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
             "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"
         )
         yield Finding("note", "replicas", text)
-    if int(session) != connection.server_id:
+    if int(session_id) != connection.server_id:
         yield Finding(
             "note",
             "pooler",
@@ -184,26 +202,32 @@ def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
     else:
         yield Finding("ok", "pooler", "none was noticed")
     if used := connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
-        yield _connections(int(used[0][1]), int(most))
+        yield _connections(int(used[0][1]), int(max_connections))
     else:
         yield Finding("note", "connections", "not checked: the server does not report Threads_connected")
 
 
-def _persistence(cures: list[str]) -> Finding:
-    if cures:
-        return Finding("warning", "persistence", f"{_FORGETS}: {', '.join(cures)}")
+def _persistence(remedies: list[str]) -> Finding:
+    """Return the finding about persistence: a warning if there are settings to change, and else "ok"."""
+    if remedies:
+        return Finding("warning", "persistence", f"{_FORGETS}: {', '.join(remedies)}")
     return Finding("ok", "persistence", "each commit is written to disk")
 
 
-def _connections(used: int, most: int) -> Finding:
-    text = f"{used} of {most} are in use"
-    if used > _FULL * most:
+def _connections(used: int, max_connections: int) -> Finding:
+    """Return the finding about the server's connections: a warning if nearly all are in use."""
+    text = f"{used} of {max_connections} are in use"
+    if used > _FULL * max_connections:
         return Finding("warning", "connections", f"{text}; a holder that cannot reconnect loses its lock")
     return Finding("ok", "connections", text)
 
 
 def _may_create_in_mysql(connection: SqlSession, table: str) -> bool:
-    """Return False if the privilege is known to be missing. PREPARE checks it, and does not run the statement."""
+    """
+    Return False if the user is known to lack the privilege to create this table.
+
+    ``PREPARE`` checks the privilege, and does not run the statement.
+    """
     try:
         connection.rows(f"PREPARE zkcoord_trial FROM 'CREATE TABLE {table} (name INT PRIMARY KEY)'")
         connection.rows("DEALLOCATE PREPARE zkcoord_trial")
@@ -214,26 +238,30 @@ def _may_create_in_mysql(connection: SqlSession, table: str) -> bool:
 
 
 def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+    """
+    Yield one finding on whether this user may read and write zkcoord's tables, and create those that are
+    missing.
+    """
     denied = []
     missing = []
     for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
-        for right, statement in _TRIALS.items():
+        for privilege, statement in _TRIALS.items():
             try:
                 connection.cursor().execute(statement.format(table=table))
             except Exception as error:
                 if is_missing_table(error):
                     missing.append(table)
                     break
-                if (verdict := classify(error)) is not ErrorKind.NO_PERMISSION:
+                if (kind := classify(error)) is not ErrorKind.NO_PERMISSION:
                     cannot_write = refuses_writes(error) or code_of(error) in _DISK_ERRORS
-                    advice = "" if cannot_write else backend.hint_for(verdict, connection)
+                    hint = "" if cannot_write else backend.hint_for(kind, connection)
                     yield Finding(
                         "fault",
                         "tables",
-                        f"{right} on {table} fails: {describe_error(error)}. {advice}".strip(),
+                        f"{privilege} on {table} fails: {describe_error(error)}. {hint}".strip(),
                     )
                     return
-                denied.append(f"{right} on {table}")
+                denied.append(f"{privilege} on {table}")
     if missing and getattr(connection, "is_postgres", False):
         ((may_create,),) = connection.rows("SELECT has_schema_privilege(current_schema(), 'CREATE')")
         if not may_create:
@@ -243,8 +271,8 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
         if locks in missing and not _may_create_in_mysql(connection, locks):
             denied.append(f"CREATE TABLE {locks}")
     if denied:
-        advice = " ".join(backend.hint_for(ErrorKind.NO_PERMISSION, connection).split())
-        yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {advice}")
+        hint = " ".join(backend.hint_for(ErrorKind.NO_PERMISSION, connection).split())
+        yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {hint}")
     elif missing:
         yield Finding(
             "note",

@@ -1,4 +1,12 @@
-"""Reads the queues or records of many locks with few statements."""
+"""
+Reads the queues or the records of many locks from a database, with few statements.
+
+A lock's *queue* is its holder and its waiters, each of which is a row of ``zkcoord_locks``. For a semaphore
+or read/write lock, one row with the owner `SHARED_OWNER` lists all members, and each member has another row
+with its *description* for operators. A *record* is a versioned value in ``zkcoord_records`` that belongs to a
+lock; jobs, elections and reservations keep their state there. The tables have a long or non-ASCII path as a
+hash, its *stored name*.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -18,12 +26,20 @@ _SIZES = 1, 2, 20, 150, 450
 #: The columns that `snapshot_of` takes.
 SELECT_RECORDS_WITH_TIME = "SELECT path, data, version, changed, {now} AS clock"
 
+#: The statements by name. {names} and {owners} are two lists of parameters of the same length. Despite its
+#: name, the second list holds whatever a statement needs besides the names of locks.
 _STATEMENTS = {
+    # Returns all records of the locks {names}, with the server's time.
     "surveys": SELECT_RECORDS_WITH_TIME + " FROM zkcoord_records WHERE lock_name IN ({names})",
+    # Returns the records whose lock is in the first list, and whose name has the same index in the second.
     "records": "SELECT lock_name, name, data, version, changed FROM zkcoord_records WHERE {pairs}",
+    # Returns the unexpired rows of the holders of the locks {names}, and of the waiters whose token is in the
+    # second list. Holders come first, and waiters in their order. A waiter's `next_until` is its sequence
+    # number.
     "queues": """SELECT name, owner, data, token, {times}, {now} AS clock FROM zkcoord_locks
  WHERE (name IN ({names}) OR token IN ({owners})) AND until > {now} ORDER BY token DESC, next_until, owner""",
     "times": "next_until, until",
+    # Returns the row name and the text of each of the descriptions {names} that exists.
     "descriptions": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
 # The server would round floats as `extra_float_digits` says.
@@ -31,30 +47,39 @@ _OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
 
 
 def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, StoredRecord]:
-    """As `Records.read_many`."""
+    """
+    Return records by path, as far as they exist. `paths_by_lock` maps each lock's path to the paths to read.
+    """
     paths = {(_stored_name(name), _stored_name(path)): path for name in wanted for path in wanted[name]}
-    found = {
+    records = {
         (lock, key): StoredRecord(unescape_bytes(data), version, changed // 1000)
         for lock, key, data, version, changed in _rows(connection, "records", [*paths])
     }
-    return {path: found[pair] for pair, path in paths.items() if pair in found}
+    return {path: records[pair] for pair, path in paths.items() if pair in records}
 
 
 def read_reservations(connection: Any, lines: Sequence[str]) -> RecordsSnapshot:
-    """As `RecordBackend.read_reservations`."""
-    return snapshot_of(list(_rows(connection, "surveys", [(_stored_name(line), None) for line in lines])))
+    """Return all records of many reservations, given the paths of the locks under which those are stored."""
+    return snapshot_of(
+        list(_rows(connection, "surveys", [(_stored_name(lock_path), None) for lock_path in lines]))
+    )
 
 
 def snapshot_of(rows: Sequence[Any]) -> RecordsSnapshot:
-    found = {
+    """
+    Convert rows of `SELECT_RECORDS_WITH_TIME` to records by path. Without rows, the snapshot's time is 0.
+    """
+    records = {
         unescape_bytes(path).decode(): StoredRecord(unescape_bytes(data), version, changed // 1000)
         for path, data, version, changed, _ in rows
     }
-    return RecordsSnapshot(found, int(rows[0][-1]) // 1000 if rows else 0)
+    return RecordsSnapshot(records, int(rows[0][-1]) // 1000 if rows else 0)
 
 
 def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]:
-    """As `RecordBackend.read_queues`."""
+    """
+    Return the queue of each of these locks by path, with the descriptions of the members of all shared locks.
+    """
     # The holder's row has the lock's name. Those of its waiters have a negative token that stands for the lock.
     pairs = [(_stored_name(name), _waiter_values(name, "")["line"]) for name in names]
     name_of = {key: name for name, pair in zip(names, pairs, strict=True) for key in pair}
@@ -62,35 +87,44 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
     clocks: dict[str, int] = {}
     for key, owner, data, token, ticket, until, now_us in _rows(connection, "queues", pairs):
         name = name_of[token if token < 0 else key]
-        left_s = (float(until) - float(now_us)) / 1e6
+        remaining_s = (float(until) - float(now_us)) / 1e6
         member = QueueEntry(
-            owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0, remaining_s=left_s
+            owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0, remaining_s=remaining_s
         )
         members[name].setdefault(owner, member)  # A new holder is still among the waiters for a moment.
         clocks.setdefault(name, int(now_us))
-    rosters = [found[SHARED_OWNER].data.decode() for found in members.values() if SHARED_OWNER in found]
-    keys = [(f"~{owner}", None) for roster in rosters for owner in owners_in(roster)]
+    participant_lists = [
+        queue[SHARED_OWNER].data.decode() for queue in members.values() if SHARED_OWNER in queue
+    ]
+    keys = [
+        (f"~{owner}", None) for participant_list in participant_lists for owner in owners_in(participant_list)
+    ]
     descriptions = {key[1:]: data.encode() for key, data in _rows(connection, "descriptions", keys)}
     return {name: LockListing([*members[name].values()], clocks.get(name, 0), descriptions) for name in names}
 
 
 def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
-    """Yield the rows of a statement whose lists ``{names}`` and ``{owners}`` are given as pairs."""
+    """
+    Run a named statement, in chunks if needed, and yield its rows. Yields nothing if the table is missing.
+
+    Each pair has one value for the list ``{names}``, and one for ``{owners}``. The last pair pads the lists.
+    """
     table = "zkcoord_records" if what in ("records", "surveys") else "zkcoord_locks"
     for start in range(0, len(pairs), _SIZES[-1]):
-        some = pairs[start : start + _SIZES[-1]]
-        size = next(size for size in _SIZES if size >= len(some))
+        chunk = pairs[start : start + _SIZES[-1]]
+        size = next(size for size in _SIZES if size >= len(chunk))
         values: dict[str, Any] = {"name": ""}
         for number in range(size):
-            values[f"n{number}"], values[f"o{number}"] = some[min(number, len(some) - 1)]
+            values[f"n{number}"], values[f"o{number}"] = chunk[min(number, len(chunk) - 1)]
         read = partial(run_if_table_exists, _LISTINGS.run, connection, what, values, size)
         yield from all_rows(read_if_table_in_catalog(connection, table, read))
 
 
 def _parts(kind: str, size: int) -> dict[str, str]:
+    """Return all statements and fragments for a driver, with lists of `size` values."""
     pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
-    own = _OF_POSTGRES if _KINDS[kind] is _POSTGRES else {}
-    return {**_KINDS[kind], **_STATEMENTS, **own, "pairs": pairs}
+    overrides = _OF_POSTGRES if _KINDS[kind] is _POSTGRES else {}
+    return {**_KINDS[kind], **_STATEMENTS, **overrides, "pairs": pairs}
 
 
 _LISTINGS = Statements(_parts)

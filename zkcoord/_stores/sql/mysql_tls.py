@@ -1,9 +1,10 @@
 """
-Gives a MySQL URL that demands TLS either that or an error.
+Makes sure that a MySQL URL that demands TLS gets either an encrypted connection or an error.
 
-If the server offers no TLS, these go on to log in without it: aiomysql, PyMySQL before 1.2, and mysqlclient with
-MariaDB's library unless it verifies the certificate. None of them can be stopped between the server's greeting and the
-login. So zkcoord reads a greeting itself before a URL's first login, and checks each connection before it uses it.
+If the server offers no TLS, these drivers log in without it: aiomysql, PyMySQL before 1.2, and mysqlclient
+with MariaDB's library unless it verifies the certificate. None of them can be stopped between the server's
+*greeting*, its first packet, and the login. So zkcoord reads a greeting itself before a URL's first login,
+and checks each connection before it uses it.
 """
 
 import socket
@@ -31,16 +32,15 @@ def needs_tls_check(driver: str, options: Mapping[str, Any]) -> bool:
         return False
     if "ssl_mode" in options:
         return bool(options["ssl_mode"] == "REQUIRED")
-    if options.get("ssl") == {
-        "check_hostname": False
-    }:  # what SQLAlchemy makes of ``ssl_check_hostname=false``
+    # SQLAlchemy makes this of ``ssl_check_hostname=false``, which does not demand TLS.
+    if options.get("ssl") == {"check_hostname": False}:
         options = {**options, "ssl": None}
     is_demanded = any(map(options.get, ("ssl", "ssl_verify_cert", "ssl_verify_identity")))
     return driver in ("mysqldb", "pymysql", "aiomysql") and is_demanded and not options.get("ssl_disabled")
 
 
 class TlsCheck:
-    """For one URL. Needs no lock: a race costs one more greeting."""
+    """Checks that the server of one URL offers TLS. Needs no mutex: a race costs one more greeting."""
 
     def __init__(self, driver: str, options: Mapping[str, Any]) -> None:
         self._driver = driver
@@ -48,7 +48,7 @@ class TlsCheck:
         self._was_offered = False
 
     def connect(self, connect: Callable[[], Any]) -> Any:
-        """Return the result of `connect`, if that is encrypted."""
+        """Return the connection that `connect` opens. Raises `ConfigError` if the server offers no TLS."""
         if not self._was_offered and not self._may_offer_tls():
             raise ConfigError(_NO_TLS)
         connection = connect()
@@ -62,7 +62,11 @@ class TlsCheck:
         return connection
 
     def _may_offer_tls(self) -> bool:
-        """Read the server's greeting. If there is none, the driver is to report why."""
+        """
+        Read the server's greeting on a socket of its own, and return False if it offers no TLS.
+
+        Return True if no greeting can be read, so that the driver connects, and reports any error itself.
+        """
         options = self._options
         host = options.get("host")
         is_socket = options.get("unix_socket") or (host == "localhost" and self._driver == "mysqldb")
@@ -71,12 +75,17 @@ class TlsCheck:
             return True
         with signals.ignoring_errors():
             timeout_s = options.get("connect_timeout") or _GREETING_S
-            with socket.create_connection((host, port), timeout_s) as end, end.makefile("rb") as stream:
+            with (
+                socket.create_connection((host, port), timeout_s) as server_socket,
+                server_socket.makefile("rb") as stream,
+            ):
                 greeting = stream.read(int.from_bytes(stream.read(4)[:3], "little"))
-            # The protocol's version, the server's version up to a NUL, 13 bytes, and the first two of the flags.
-            rest = greeting.partition(b"\0")[2]
-            if greeting[0] == 10 and len(rest) >= 15:
-                # Also if the login fails: a server blocks a host that keeps breaking off its handshakes.
-                self._was_offered = bool(int.from_bytes(rest[13:15], "little") & _OFFERS_TLS)
+            # A greeting has the protocol's version, the server's version up to a NUL, 13 bytes, and then the
+            # first two bytes of the flags.
+            after_version = greeting.partition(b"\0")[2]
+            if greeting[0] == 10 and len(after_version) >= 15:
+                # Remember this even if the login fails: a server blocks a host that keeps breaking off its
+                # handshakes.
+                self._was_offered = bool(int.from_bytes(after_version[13:15], "little") & _OFFERS_TLS)
                 return self._was_offered
         return True

@@ -1,12 +1,16 @@
 """
-Finds the transaction that keeps a lock without a holder. A fence is a row lock, so it outlasts the lease.
+Finds the open transaction that blocks a lock that has no holder, for the command ``zkcoord why``.
 
-On PostgreSQL, this only reads: a probe with ``FOR UPDATE`` would have to commit, and would keep the row while a
-synchronous standby is down. MySQL logs no such probe, and frees the row when the statement ends.
+A holder can *fence* a transaction of its own: that transaction then locks the lock's row in
+``zkcoord_locks``. The row lock outlasts the holder's lease, so nobody can acquire the lock until the
+transaction ends.
 
-On PostgreSQL, this misses a fence in a savepoint that has been released. If the server refuses the probe, ``zkcoord
-why`` says that nobody holds the lock. That command probes only the path that it was given, not the locks that its
-holder waits for.
+On PostgreSQL, this only reads: a probe with ``FOR UPDATE`` would have to commit, and would keep the row while
+a synchronous standby is down. MySQL logs no such probe, and frees the row when the statement ends.
+
+On PostgreSQL, this misses a fence in a savepoint that has been released. If the server refuses the probe,
+``zkcoord why`` says that nobody holds the lock. That command probes only the path that it was given, not the
+locks that its holder waits for.
 """
 
 from functools import partial
@@ -18,44 +22,63 @@ from zkcoord._stores.sql.backend import _KINDS, _stored_name
 from zkcoord._stores.sql.session import SqlSession
 from zkcoord._stores.sql.statements import Statements, all_rows, read_if_table_in_catalog, run_if_table_exists
 
-#: A row that is still locked after so many seconds is not merely being written by an acquire.
+#: A row that is still locked after this many seconds is not merely being written by an acquire.
 _LASTS_S = 0.1
 
+#: The statements by name, and the fragments that they include as {name}. The only parameter is :name, the
+#: lock's name in the table.
 _STATEMENTS = {
+    # Fragment: the row of an exclusive lock that was released or has expired.
     "unheld": f"name = :name AND until <= {{now}} AND owner <> '{SHARED_OWNER}'",
-    # MySQL. A release waits for the fence there, so a released lock needs no probe.
+    # MySQL: returns the last holder's token and data if its lease has expired. A release waits for the fence
+    # there, so a released lock needs no probe.
     "expired": "SELECT token, data FROM zkcoord_locks WHERE {unheld} AND owner <> ''",
+    # MySQL: returns a row if no transaction has locked the lock's row.
     "unlocked": "SELECT 1 FROM zkcoord_locks WHERE name = :name FOR UPDATE SKIP LOCKED",
-    # PostgreSQL. `xmax` is the id of the row's locker, or of a multixact, as after a batch of renewals. SQL cannot
-    # tell which. So only fences count, which lock rows but write none, and a pid is given only if there is no doubt.
+    # PostgreSQL: if a transaction has locked the unheld row, returns the last holder's token and data, and
+    # the pid of the transaction's session.
+    #
+    # `xmax` is the id of the row's locker, or of a multixact (a group of lockers), as after a batch of
+    # renewals. SQL cannot tell which. So only sessions that lock rows of the table but write none count, as a
+    # fence does, and the pid is NULL unless `xmax` cannot be a multixact.
     "locked": """SELECT token, data, CASE WHEN {multixact} IS NULL THEN pid END FROM zkcoord_locks AS kept, pg_locks
  WHERE {unheld} AND granted AND pid IN ({on_table} 'RowShareLock' EXCEPT {on_table} 'RowExclusiveLock')
  AND (transactionid = kept.xmax OR transactionid IN ({before_renewal}))""",
+    # Fragment: the multixact's transactions that are older than the row's last write.
     "before_renewal": "SELECT xid FROM pg_get_multixact_members({multixact}) WHERE age(xid) > age(kept.xmin)",
+    # Fragment: the sessions that have a lock on the table, in the mode that follows the fragment.
     "on_table": "SELECT pid FROM pg_locks WHERE relation = kept.tableoid AND mode =",
+    # Fragment: `xmax` if it is in the range of the table's multixact ids, and else NULL.
     "multixact": """CASE WHEN mxid_age(kept.xmax)
  BETWEEN 1 AND (SELECT mxid_age(relminmxid) FROM pg_class WHERE oid = kept.tableoid) THEN kept.xmax END""",
 }
 
 
 def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
-    """As `LeaseDriver.find_open_transaction`."""
+    """
+    Return the transaction that blocks the unheld lock at the path `name`.
+
+    Return None if there is none, or the database does not show it. A transaction counts only if two probes
+    find it.
+    """
     if isinstance(connection, SqlSession):  # SQLite locks its whole file
         with signals.ignoring_errors():  # this user or server may only read, or lacks a function
-            if found := _look(connection, name):
+            if transaction := _look(connection, name):
                 clock.sleep(_LASTS_S)
-                return found if found == _look(connection, name) else None
+                return transaction if transaction == _look(connection, name) else None
     return None
 
 
 def _look(connection: SqlSession, name: str) -> OpenTransaction | None:
+    """Probe once, and return the transaction that has locked the row of the unheld lock, or None."""
+
     def rows(what: str) -> list[Any]:
         read = partial(run_if_table_exists, _PROBES.run, connection, what, {"name": _stored_name(name)})
         return all_rows(read_if_table_in_catalog(connection, "zkcoord_locks", read))
 
-    found = rows("locked" if connection.is_postgres else "expired")
-    is_locked = found and (connection.is_postgres or not rows("unlocked"))
-    return OpenTransaction(*found[0]) if is_locked else None
+    candidates = rows("locked" if connection.is_postgres else "expired")
+    is_locked = candidates and (connection.is_postgres or not rows("unlocked"))
+    return OpenTransaction(*candidates[0]) if is_locked else None
 
 
 _PROBES = Statements(lambda kind, _: {**_KINDS[kind], **_STATEMENTS})

@@ -1,11 +1,17 @@
 """
-`SqlParticipantBackend`: the steps of semaphores and read/write locks, in the table ``zkcoord_locks``.
+`SqlParticipantBackend`: stores semaphores and read/write locks in the table ``zkcoord_locks``.
 
-The roster is the `data` of the lock's row, whose `owner` is `SHARED_OWNER`. One statement changes it, so the database
-puts all changes in order, and no client is ever inside a transaction.
+A *member* is a holder or waiter of such a lock, and an *owner* is a member's id. The *participant list* is
+one text with a header and an entry for each member; the statements call it the roster. This module only
+appends to that text and replaces parts of it. The callers decide who holds the lock.
 
-A member's description is a row of its own: its `name` is ``~`` and its id, and its `token` is 0, so that it is neither
-a holder nor a waiter of a plain lock. It decides nothing. Once it has expired, it is deleted with other old rows.
+The list is the `data` of the lock's row, whose `owner` is `SHARED_OWNER`. The row expires at `until`, and its
+`token` is the last fencing token that was given out. One statement changes the list, so the database puts all
+changes in order, and no client is ever inside a transaction.
+
+A member's *description* tells operators who the member is, and decides nothing. It is a row of its own: its
+`name` is ``~`` and the member's id, and its `token` is 0, so that it is neither a holder nor a waiter of an
+exclusive lock. Once it has expired, it is deleted with other old rows.
 """
 
 import json
@@ -32,44 +38,70 @@ from zkcoord._stores.sql.session import blocked_reason_of, rows_before_error
 from zkcoord._stores.sql.statements import NO_TABLE, Statements, all_rows, run_if_table_exists
 from zkcoord._stores.sql.tables import make_table
 
-#: A statement that collides with another one is repeated for so many seconds.
+#: Seconds for which a statement is repeated while it collides with other transactions.
 _COLLIDE_S = 0.15
 
-#: The grain of SQLite's clock, in seconds.
+#: The resolution of SQLite's clock, in seconds.
 _TICK_S = 0.001
 
 #: Most descriptions in one statement.
 _ROWS = 64
 
-# MySQL assigns from left to right, so `data` stands before the `token` from which it is made.
+# The statements by name, and the fragments that they include as {name}. `_parts` adds more fragments. Times
+# are the server's clock in µs. The parameters:
+# - :name is the lock's path as it is stored, and :span is the time in µs for which a written row lasts.
+# - :head, :entry and :end are the header of a new list, the new member's entry, and the end of every list.
+# - :n0, :n1, … are the names of the descriptions' rows, and :d0, :d1, … are the descriptions.
+#
+# On PostgreSQL, a statement that ends with {back} returns the `state` of the row that it has written.
+# Elsewhere, it reports only its row count. MySQL assigns from left to right, so `data` stands before the
+# `token` from which it is made.
 _STATEMENTS = {
+    # Fragment: the lock's row, if it has a participant list.
     "ours": f"name = :name AND owner = '{SHARED_OWNER}'",
+    # Fragment: the columns that `_snapshot` takes.
     "state": "owner, data, until, {now} AS clock",
+    # Returns the `state` of the lock's row, or no row.
     "look": "SELECT {state} FROM zkcoord_locks WHERE name = :name",
+    # Fragments: the next token, and the time until which a row that is written now lasts.
     "new_token": "{greatest}(token + 1, {began})",
     "expiry": "{began} + :span",
-    "began": "{now}",  # the same throughout a statement
+    # Fragment: the server's time, which is the same throughout a statement.
+    "began": "{now}",
+    # Fragments that some dialects replace: the names of two functions, and two optional clauses.
     "greatest": "greatest",
     "characters": "length",
     "back": "",
     "fits_column": "",
+    # Creates the lock's row, if it has none, with a list of :head, :entry and :end.
     "make": f"""INSERT {{or_ignore}} INTO zkcoord_locks SELECT :name, {{began}}, '{SHARED_OWNER}', {{expiry}},
  {{first_roster}}, '', 0 {{if_missing}} {{back}}""",
     "or_ignore": "OR IGNORE",
     "if_missing": "",
+    # Writes such a new list into the lock's row, if that has expired or was released.
     "reuse": f"""UPDATE zkcoord_locks SET data = {{next_roster}}, token = {{new_token}}, owner = '{SHARED_OWNER}',
  until = {{expiry}} WHERE name = :name AND until <= {{now}} {{back}}""",
+    # Appends :entry to an unexpired list that contains :match, does not contain :owner, and has enough
+    # capacity.
     "append": """UPDATE zkcoord_locks SET data = {longer_roster}, token = {new_token},
  until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now}
  AND replace(data, :match, '') <> data AND replace(data, :owner, '') = data {has_room} {fits_column} {back}""",
+    # Replaces :old0 by :new0, :old1 by :new1 and so on in an unexpired list, if that changes it. :bumps is 1
+    # if the new texts use a new token.
     "swap": """UPDATE zkcoord_locks SET data = {edited}, token = CASE WHEN :bumps = 1 THEN {new_token} ELSE token END,
  until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now} AND {edited} <> data {back}""",
-    # The next token will be the clock. While the last one is not behind it, the row is kept as a released plain lock's.
+    # Deletes the lock's row if its list is exactly :text. The next token will then be the clock, so the row
+    # stays while its token is not behind the clock.
     "close": "DELETE FROM zkcoord_locks WHERE {ours} AND data = :text AND token < {now}",
+    # Frees the row if its list is exactly :text, and keeps it with its token, like that of a released
+    # exclusive lock.
     "vacate": "UPDATE zkcoord_locks SET owner = '', until = 0, data = '' WHERE {ours} AND data = :text",
+    # Creates or replaces descriptions.
     "tell": "INSERT INTO zkcoord_locks {rows} {or_replace}",
     "or_replace": "ON CONFLICT (name) DO UPDATE SET until = excluded.until, data = excluded.data",
+    # Deletes the descriptions :n0, :n1, …
     "untell": "DELETE FROM zkcoord_locks WHERE name IN ({names})",
+    # Returns the row name and the text of each of those descriptions that exists.
     "told": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
 _OF_POSTGRES = {
@@ -79,14 +111,21 @@ _OF_POSTGRES = {
     "back": "RETURNING {state}",
     "or_ignore": "",
     "if_missing": "WHERE :head <> '' AND NOT EXISTS ({any_row} AND name = :name) ON CONFLICT DO NOTHING",
-    # The same statements, several in one round trip.
+    # The next four each combine statements in one round trip.
+    #
+    # Runs ``append``, or ``make`` if :head is not empty, and then stores the description :d0 unless that is
+    # empty. Returns the row's new `state`; no row if nothing was written.
     "join": """WITH added AS ({append}), made AS ({make}), done AS (SELECT * FROM added UNION ALL SELECT * FROM made),
  told AS (INSERT INTO zkcoord_locks SELECT :n0, 0, '', {expiry}, :d0, '', 0 FROM done WHERE :d0 <> '' {or_replace})
  SELECT * FROM done""",
+    # These two run ``swap``, and return its result. They store or delete the descriptions in any case.
     "swap_and_tell": "WITH told AS ({tell}) {swap}",
     "swap_and_untell": "WITH told AS ({untell}) {swap}",
+    # Runs ``close``, and deletes the descriptions if the list is exactly :text.
     "close_and_untell": "WITH told AS ({untell} AND EXISTS (SELECT 1 FROM zkcoord_locks WHERE {ours} AND data = :text))"
     " {close}",
+    # Sends a notification for each "OWNER TOKEN" in :calls, which commas separate. The channel is named after
+    # the start of the owner.
     "call": f"""SELECT pg_notify('zkcoord_' || left(message, {CHANNEL_CHARS}), message)
  FROM unnest(string_to_array(:calls, ',')) AS message""",
 }
@@ -95,22 +134,35 @@ _OF_MYSQL = {
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
     "fits_column": "AND length(data) < 60000",  # TEXT has 64 KB, and a lenient server would cut it
-    # The same statements, several in one message. Each commits by itself, and a message that collides is repeated.
+    # The next four each combine statements in one message. Each statement commits by itself, and a message
+    # that collides is repeated. :written is 1 if an earlier attempt has changed the list, and else 0.
+    # @zkcoord becomes positive if either attempt has. The first three return the row's `state` if the list
+    # was changed, and else no row.
+    #
+    # Runs ``append``, or else ``make`` if :head is not empty, and then stores the description :d0.
     "join": """{append};SET @zkcoord = ROW_COUNT() + :written;{make} FROM DUAL WHERE @zkcoord = 0 AND :head <> '';
  SELECT ROW_COUNT() + @zkcoord, {note};{answer};INSERT INTO zkcoord_locks {member} {or_replace}""",
+    # Runs ``swap``, and then stores the descriptions.
     "swap_and_tell": """{swap};SELECT ROW_COUNT() + :written, {note};{answer};
  INSERT INTO zkcoord_locks {members} {or_replace}""",
-    # A removal is the last write. Its repeat would change nothing, and the release would report a loss.
+    # Deletes the descriptions, and runs ``swap``. That must be the last write: if it were repeated, it would
+    # change nothing, and the release would report a loss.
     "swap_and_untell": "{untell};{swap};{after} WHERE ROW_COUNT() > 0",
-    "close_and_untell": "{untell};{close}",  # if it fails, a ``apply_edits`` removes the same members
-    # Writes depend on variables: a replica would compute another ROW_COUNT(), and a subquery would lock the roster.
+    # Deletes the descriptions, and runs ``close``. If that fails, `apply_edits` removes the same members.
+    "close_and_untell": "{untell};{close}",
+    # Fragment: ends a SELECT that stores the count of changes in @zkcoord, and the list in @roster. Writes
+    # depend on these variables, since a replica would compute another ROW_COUNT(), and a subquery would lock
+    # the list's row.
     "note": "max(data) INTO @zkcoord, @roster FROM zkcoord_locks WHERE name = :name",
+    # Fragment: returns the `state` of the lock's row if @zkcoord is positive.
     "answer": "{after} WHERE @zkcoord > 0",
-    # Has a row even if another client has deleted the roster meanwhile.
+    # Fragment: returns the `state` of the lock's row. It has a row even if another client has deleted the
+    # list meanwhile.
     "after": """SELECT owner, data, coalesce(until, 0) AS until, {now} AS clock
  FROM (SELECT 1) AS one LEFT JOIN zkcoord_locks ON name = :name""",
 }
-#: A description in such a message. It is written only if that has changed the roster, and its member is still there.
+#: The row of one description in such a message; ``#`` stands for its index. It is written only if the message
+#: has changed the list, and the member is still in the list.
 _MEMBER = (
     "SELECT :n#, 0, '', {expiry}, :d#, '', 0 FROM DUAL WHERE @zkcoord > 0 AND instr(@roster, substr(:n#, 2))"
 )
@@ -118,7 +170,13 @@ _OF_SQLITE = {"greatest": "max"}
 
 
 class SqlParticipantBackend:
-    """The `ParticipantBackend` of a database."""
+    """
+    Reads and changes participant lists in a database. It implements the protocol `ParticipantBackend`.
+
+    In its methods, `name` is a lock's path. A write keeps the list for at least `span_us` µs. In a text that
+    is written, the database replaces `TOKEN_PLACEHOLDER` by a new token, and `EXPIRY_PLACEHOLDER` by the time
+    at which `span_us` ends. A method raises `BlockedError` if other transactions keep blocking its statement.
+    """
 
     def __init__(self, backend: plain.SqlBackend) -> None:
         self._backend = backend
@@ -134,25 +192,42 @@ class SqlParticipantBackend:
         head: str,
         room: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
-        self._backend._is_postgres = _is_postgres(connection)  # for its `announcers`
+        """
+        Append a member to the list, or begin a list if the path is free. Return the path's state afterwards.
+
+        The snapshot's `is_changed` tells whether the member was added. It is not added if the list contains
+        it already. If the table is missing and `head` is not empty, this creates the table, and adds nobody.
+
+        Args:
+            entry: the member's id (`owner`), its entry in the list (`new`) and its description (`data`).
+            match: a text that an existing list must contain.
+            head: the header of a new list. If it is empty, no list is begun.
+            room: a condition on the capacity that the present members use, which an existing list must meet.
+        """
+        self._backend._is_postgres = _is_postgres(connection)  # for its `notifiers`
         if head and plain._stored_name(name) != name:
             path = json.dumps(name)
             if len(path) <= plain._MAX_LISTED:
-                head = head.replace("{", f'{{"path":{path},', 1)  # a listing could not undo the hash
+                # The row's name is a hash, from which a listing could not get the path back.
+                head = head.replace("{", f'{{"path":{path},', 1)
         values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": head}
         values |= {"end": PARTICIPANTS_END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.max_cost}
-        for at, (part, cost) in enumerate(room.costs.items()):
-            values |= {f"part{at}": part, f"longer{at}": f"{part}.", f"cost{at}": cost}
-        ways = ["join"] if self._backend.can_batch(connection) else ["append", "make"] if head else ["append"]
-        for what in [*ways, "reuse"] if head else ways:
-            if what == "reuse" and room.costs and (found := self.read(connection, name)).owner:
-                return found  # the usual answer to a try, which then needs one statement less
-            cursor = _run(connection, what, name, values, len(room.costs))
+        for index, (substring, cost) in enumerate(room.costs.items()):
+            values |= {f"part{index}": substring, f"longer{index}": f"{substring}.", f"cost{index}": cost}
+        statements = (
+            ["join"] if self._backend.can_batch(connection) else ["append", "make"] if head else ["append"]
+        )
+        for statement in [*statements, "reuse"] if head else statements:
+            if statement == "reuse" and room.costs and (current := self.read(connection, name)).owner:
+                # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a
+                # statement.
+                return current
+            cursor = _run(connection, statement, name, values, len(room.costs))
             if cursor is NO_TABLE and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
-            if snapshot := self._written(connection, name, cursor, is_one=what == "join"):
-                if what != "join" and entry.data:
+            if snapshot := self._written(connection, name, cursor, is_one=statement == "join"):
+                if statement != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
                 self._backend.sweep(connection)
                 return snapshot
@@ -166,67 +241,101 @@ class SqlParticipantBackend:
         span_us: int,
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> ParticipantsSnapshot:
+        """
+        Replace each edit's `old` text by its `new` text in the list, and return the path's state afterwards.
+
+        An edit whose `old` text is missing is skipped. Edits with `data` also store their members'
+        descriptions, and edits without `new` delete those. If the list has changed, the waiters in
+        `notified`, which maps owners to their tokens, are notified.
+        """
         values: dict[str, Any] = {
             "span": span_us,
-            "bumps": int(any(TOKEN_PLACEHOLDER in one.new for one in edits)),
+            "bumps": int(any(TOKEN_PLACEHOLDER in edit.new for edit in edits)),
         }
-        for at, one in enumerate(edits):
+        for index, edit in enumerate(edits):
             values |= {
-                f"n{at}": f"~{one.owner}",
-                f"d{at}": one.data,
-                f"old{at}": one.old,
-                f"new{at}": one.new,
+                f"n{index}": f"~{edit.owner}",
+                f"d{index}": edit.data,
+                f"old{index}": edit.old,
+                f"new{index}": edit.new,
             }
-        # The edits of one request are alike.
-        also = "tell" if edits[0].data else "" if edits[0].new else "untell"
-        is_one = bool(also) and self._backend.can_batch(connection)
-        cursor = _run(connection, f"swap_and_{also}" if is_one else "swap", name, values, len(edits))
-        snapshot = self._written(connection, name, cursor, is_one=is_one)
-        if also and not is_one and (snapshot or also == "untell"):
-            _run(connection, also, name, values, len(edits))
+        # The edits of one request are alike, so the first tells whether descriptions are stored or deleted.
+        description_statement = "tell" if edits[0].data else "" if edits[0].new else "untell"
+        is_combined = bool(description_statement) and self._backend.can_batch(connection)
+        cursor = _run(
+            connection,
+            f"swap_and_{description_statement}" if is_combined else "swap",
+            name,
+            values,
+            len(edits),
+        )
+        snapshot = self._written(connection, name, cursor, is_one=is_combined)
+        if description_statement and not is_combined and (snapshot or description_statement == "untell"):
+            _run(connection, description_statement, name, values, len(edits))
         if snapshot and notified:
             self.notify(connection, name, notified)
         return snapshot or self.read(connection, name)
 
     def max_edits(self, connection: Any) -> int:
+        """Return how many edits one call of `apply_edits` may have."""
         # Each edit is a nested function call, and the parsers of MySQL and SQLite have small stacks.
         return 128 if _is_postgres(connection) else 16
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
+        """Return the path's state. Its `owner` is empty if the path is free."""
         cursor = _run(connection, "look", name, {})
         return _snapshot(next_row(cursor), False)
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
+        """
+        Free the path if its list is exactly `text`, and delete the descriptions of `owners`, its members.
+
+        Return whether the path was freed. After False, the caller has to remove the members with
+        `apply_edits`.
+        """
         if len(owners) > _ROWS:
-            return False  # they are removed in several steps
+            return False  # too many descriptions for one statement
         values = {"text": text, **_names(owners)}
-        is_one = owners and self._backend.can_batch(connection)
+        is_combined = owners and self._backend.can_batch(connection)
         is_closed = _has_changed(
-            _run(connection, "close_and_untell" if is_one else "close", name, values, len(owners))
+            _run(connection, "close_and_untell" if is_combined else "close", name, values, len(owners))
         )
         if not is_closed and not owners:
+            # ``close`` also fails if the clock has not passed the row's token yet.
             clock.sleep(_TICK_S)
-            return any(_has_changed(_run(connection, what, name, values)) for what in ("close", "vacate"))
-        if is_closed and owners and not is_one:
+            return any(
+                _has_changed(_run(connection, statement, name, values)) for statement in ("close", "vacate")
+            )
+        if is_closed and owners and not is_combined:
             _run(connection, "untell", name, values, len(owners))
         return is_closed
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
-        found: dict[str, bytes] = {}
+        """Return the descriptions of these members by owner, as far as they exist."""
+        descriptions: dict[str, bytes] = {}
         for start in range(0, len(owners), _ROWS):
-            some = owners[start : start + _ROWS]
-            rows = all_rows(_run(connection, "told", name, _names(some), len(some)))
-            found |= {key[1:]: data.encode() for key, data in rows}
-        return found
+            chunk = owners[start : start + _ROWS]
+            rows = all_rows(_run(connection, "told", name, _names(chunk), len(chunk)))
+            descriptions |= {row_name[1:]: data.encode() for row_name, data in rows}
+        return descriptions
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        """On PostgreSQL, send each owner in `tokens` a notification with its token. Elsewhere, do nothing."""
         if _is_postgres(connection):
-            _run(connection, "call", name, {"calls": ",".join(f"{one} {tokens[one]}" for one in tokens)})
+            _run(
+                connection, "call", name, {"calls": ",".join(f"{owner} {tokens[owner]}" for owner in tokens)}
+            )
 
     def _written(
         self, connection: Any, name: str, cursor: Any, *, is_one: bool
     ) -> ParticipantsSnapshot | None:
-        """Return the path after a statement that has changed it. Any later state will do as well."""
+        """
+        Return the path's state after a write, whose result is `cursor`; None if the write has not changed the
+        list.
+
+        PostgreSQL and combined statements return the state themselves. Otherwise it is read now, since any
+        later state will do as well.
+        """
         if is_one or _is_postgres(connection):
             row = next_row(cursor)
             return _snapshot(row, True) if row else None
@@ -234,13 +343,17 @@ class SqlParticipantBackend:
 
 
 def _snapshot(row: Any, is_changed: bool) -> ParticipantsSnapshot:
+    """
+    Convert a row of owner, data, expiry and the server's time. A missing or expired row means a free path.
+    """
     if not row or row[2] <= row[3]:
         return ParticipantsSnapshot(is_changed=is_changed)
     return ParticipantsSnapshot(row[0], row[1], int(row[3]), is_changed)
 
 
 def _names(owners: Collection[str]) -> dict[str, str]:
-    return {f"n{at}": f"~{owner}" for at, owner in enumerate(owners)}
+    """Return the parameters ``n0``, ``n1``, …: the names of the rows with these members' descriptions."""
+    return {f"n{index}": f"~{owner}" for index, owner in enumerate(owners)}
 
 
 def _is_postgres(connection: Any) -> bool:
@@ -252,9 +365,14 @@ def _has_changed(cursor: Any) -> bool:
 
 
 def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
-    """As `run_if_table_exists`, for a statement about a lock and `size` members. Repeats it after a collision."""
+    """
+    Run a named statement about the lock `name`. Return its result, or `NO_TABLE` if the table is missing.
+
+    `size` is the length of the statement's lists of members, edits or costs. A statement that collides with
+    another transaction is repeated for `_COLLIDE_S`; after that, this raises `BlockedError`.
+    """
     values = {**values, "name": plain._stored_name(name), "written": 0}
-    until = clock.now() + _COLLIDE_S
+    deadline = clock.now() + _COLLIDE_S
     while True:
         try:
             result = run_if_table_exists(_ROSTERS.run, connection, what, values, size)
@@ -263,46 +381,55 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
         except Exception as error:
             if not is_locked(error):
                 raise
-            if clock.now() >= until:
+            if clock.now() >= deadline:
                 raise BlockedError(blocked_reason_of(error, connection)) from error
-            # If a message has got as far as its answer, the repeat has only the descriptions left to write.
+            # If a MySQL message got as far as returning the state, the repeat has only the descriptions left
+            # to write.
             values["written"] |= rows_before_error(error).rowcount
 
 
 def _parts(kind: str, size: int) -> dict[str, str]:
+    """Return all statements and fragments for a driver, with lists of `size` members, edits or costs."""
     dialect = plain._KINDS[kind]
-    own = _OF_POSTGRES if dialect is plain._POSTGRES else _OF_MYSQL if dialect is plain._MYSQL else _OF_SQLITE
+    overrides = (
+        _OF_POSTGRES if dialect is plain._POSTGRES else _OF_MYSQL if dialect is plain._MYSQL else _OF_SQLITE
+    )
 
     def joined(*parts: str) -> str:
-        return f"concat({', '.join(parts)})" if own is _OF_MYSQL else f"({' || '.join(parts)})"
+        """Return the SQL expression that concatenates these expressions."""
+        return f"concat({', '.join(parts)})" if overrides is _OF_MYSQL else f"({' || '.join(parts)})"
 
     def filled(text: str, token: str = "{new_token}") -> str:
-        """Return the expression for a string whose placeholders are replaced."""
-        for mark, number in ((TOKEN_PLACEHOLDER, token), (EXPIRY_PLACEHOLDER, "{expiry}")):
-            text = f"replace({text}, '{mark}', {number if own is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
+        """Return the SQL expression for `text` with its placeholders replaced by the token and the expiry."""
+        for placeholder, number in ((TOKEN_PLACEHOLDER, token), (EXPIRY_PLACEHOLDER, "{expiry}")):
+            text = f"replace({text}, '{placeholder}', {number if overrides is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
         return text
 
     edited = "data"
-    for at in range(size):
-        edited = f"replace({edited}, :old{at}, {filled(f':new{at}')})"
-    # A string occurs as often as the roster grows if each occurrence gets one more character. 1.0 avoids an overflow.
+    for index in range(size):
+        edited = f"replace({edited}, :old{index}, {filled(f':new{index}')})"
+    # The capacity in use is the sum of each string's cost times its occurrences in the list. To count those,
+    # each occurrence is replaced by a string that is one character longer. 1.0 avoids an overflow.
     costs = [
-        f"1.0 * :cost{at} * ({{characters}}(replace(data, :part{at}, :longer{at})) - {{characters}}(data))"
-        for at in range(size)
+        f"1.0 * :cost{index} * ({{characters}}(replace(data, :part{index}, :longer{index})) - {{characters}}(data))"
+        for index in range(size)
     ]
-    made = {
+    generated = {
         "has_room": f"AND {' + '.join(costs)} <= :most" if costs else "",
         "first_roster": joined(":head", filled(":entry", "{began}"), ":end"),
         "next_roster": joined(":head", filled(":entry"), ":end"),
         "longer_roster": joined(
-            f"substr(data, 1, {{characters}}(data) - {len(PARTICIPANTS_END)})", filled(":entry"), ":end"
+            f"substr(data, 1, {{characters}}(data) - {len(PARTICIPANTS_END)})",
+            filled(":entry"),
+            ":end",
         ),
         "edited": edited,
         "member": _MEMBER.replace("#", "0"),
-        "members": " UNION ALL ".join(_MEMBER.replace("#", str(at)) for at in range(size)),
-        "rows": "VALUES " + ", ".join(f"(:n{at}, 0, '', {{expiry}}, :d{at}, '', 0)" for at in range(size)),
+        "members": " UNION ALL ".join(_MEMBER.replace("#", str(index)) for index in range(size)),
+        "rows": "VALUES "
+        + ", ".join(f"(:n{index}, 0, '', {{expiry}}, :d{index}, '', 0)" for index in range(size)),
     }
-    return {**dialect, **_STATEMENTS, **own, **made}
+    return {**dialect, **_STATEMENTS, **overrides, **generated}
 
 
 _ROSTERS = Statements(_parts)

@@ -13,7 +13,8 @@ from zkcoord._stores.sql.session import SqlSession
 #: connections with different character sets would store differently.
 MAX_NAME_BYTES = 250
 
-#: All tables, with their columns. A new one needs only a row here, and `make_table` where it is found missing.
+#: All tables, with their columns. `_columns` fills in the types {name} and {text}. A new table needs only an
+#: entry here, and a call of `make_table` where it is found missing.
 TABLES = {
     "zkcoord_locks": "name {name} PRIMARY KEY, token BIGINT NOT NULL, owner VARCHAR(32) NOT NULL,"
     " until DOUBLE PRECISION NOT NULL, data TEXT NOT NULL, next_owner VARCHAR(32) NOT NULL,"
@@ -25,21 +26,23 @@ TABLES = {
 
 _RIGHTS = "SELECT, INSERT, UPDATE, DELETE"
 
-# Supabase gives these roles all rights to each new table in the schema "public". Its public key grants them.
+# Returns the roles of Supabase's web API, separated by commas; NULL on other servers. Supabase gives these
+# roles all rights to each new table in the schema "public", and its public key grants them to anybody.
 _OF_WEB_API = """SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles
  WHERE rolname IN ('anon', 'authenticated') AND rolname <> current_user
  AND EXISTS (SELECT 1 FROM pg_roles WHERE rolname = 'authenticator')"""
 
-# The schema that has the table of locks already, or else the first of the search path that exists. `current_schema()`
-# would leave out one that the user may not use.
+# Returns the quoted name of the schema that has the table of locks already, or else of the first in the
+# search path that exists. `current_schema()` would leave out a schema that the user may not use.
 _SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
  JOIN unnest(regexp_split_to_array(current_setting('search_path'), ' *, *')) WITH ORDINALITY AS path (entry, place)
  ON nspname = replace(trim(BOTH '"' FROM entry), '$user', current_user)
  ORDER BY NOT EXISTS (SELECT 1 FROM pg_class WHERE relnamespace = pg_namespace.oid AND relname = 'zkcoord_locks'), place
  LIMIT 1"""
 
-# A fence needs row locks, which MyISAM and Aria lack. Other default engines stay: in an NDB cluster, each node would
-# have its own InnoDB table.
+# Returns a row if MySQL has InnoDB, and its default engine has no transactions. To tie a user's transaction
+# to a lock, zkcoord needs row locks, which MyISAM and Aria lack. Other default engines stay: in an NDB
+# cluster, each node would have its own InnoDB table.
 _BETTER_ENGINE = """SELECT engine FROM information_schema.engines WHERE engine = 'InnoDB' AND support = 'YES'
  AND EXISTS (SELECT 1 FROM information_schema.engines WHERE support = 'DEFAULT' AND transactions = 'NO')"""
 
@@ -53,13 +56,15 @@ def prefixed(text: str, prefix: str) -> str:
 def make_table(connection: Any, table: str, prefix: str) -> None:
     """Create one of `TABLES`, unless another client is faster."""
     name = prefixed(table, prefix)
-    is_postgres = getattr(connection, "is_postgres", None)
+    is_postgres = getattr(connection, "is_postgres", None)  # None for SQLite
     engine = _engine_option(connection) if is_postgres is False else ""
     try:
         connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")
     except Exception as error:
         if not is_duplicate_table(error):
-            mark_never_succeeded(error)  # a job has read before, and that succeeds without a table
+            # If this error repeats, it is reported as a refusal even after other requests have worked: a job
+            # reads first, and a read works without a table.
+            mark_never_succeeded(error)
             raise
         return
     if is_postgres:
@@ -68,7 +73,11 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
 
 
 def grant_statements(connection: SqlSession, prefix: str) -> str:
-    """Return all statements that the user of a connection needs from the administrator."""
+    """
+    Return a message with all statements that the administrator must run for this connection's user.
+
+    Return "" if the user and schema cannot be read.
+    """
     try:
         user, schema = _user_and_schema(connection, prefix)
     except Exception as error:  # the connection has just broken
@@ -84,19 +93,23 @@ def grant_statements(connection: SqlSession, prefix: str) -> str:
 
 
 def grant_statements_for_login(error: Exception, prefix: str) -> str:
-    """As `grant_statements`, from the error of a user that may not even open the database."""
+    """
+    Return a message with the statements for the administrator, if the error says that a MySQL user may not
+    even open the database. Return "" for any other error.
+    """
     # MySQL's error 1044 names the account and the database.
-    found = (
+    match = (
         re.search(r"'([^']*)'@'([^']*)'[^']*'([^']*)'", str(error.args[-1]))
         if code_of(error) == "1044"
         else None
     )
-    if found is None:
+    if match is None:
         return ""
-    return _ask_for(_grants(f"`{found[1]}`@`{found[2]}`", f"`{found[3]}`", prefix, is_postgres=False))
+    return _ask_for(_grants(f"`{match[1]}`@`{match[2]}`", f"`{match[3]}`", prefix, is_postgres=False))
 
 
 def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]:
+    """Return the statements that create all tables in a schema, and grant the user the privileges on them."""
     statements = []
     for table in TABLES:
         name = f"{schema}.{prefixed(table, prefix)}"
@@ -106,13 +119,14 @@ def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]
 
 
 def _ask_for(statements: list[str]) -> str:
+    """Return the message that asks the administrator to run these statements."""
     return "A privilege is missing, so ask the administrator to run: " + "\n".join(
-        f"{one};" for one in statements
+        f"{statement};" for statement in statements
     )
 
 
 def _columns(table: str, is_postgres: bool | None) -> str:
-    """`is_postgres` is None for SQLite."""
+    """Return a table's column definitions. `is_postgres` is False for MySQL, and None for SQLite."""
     if is_postgres is False:  # MySQL would compare text without regard to case
         return TABLES[table].format(name=f"VARBINARY({MAX_NAME_BYTES})", text="MEDIUMTEXT")
     return TABLES[table].format(name=f"VARCHAR({MAX_NAME_BYTES})" if is_postgres else "TEXT", text="TEXT")
@@ -127,7 +141,12 @@ def _engine_option(connection: SqlSession) -> str:
 
 
 def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
-    """Return both as a statement has to spell them."""
+    """
+    Return the connection's user, and the schema or MySQL database for the tables, both quoted for a
+    statement.
+
+    The schema is empty if none of PostgreSQL's search path exists.
+    """
     if connection.is_postgres:
         ((user, schema),) = connection.rows(
             f"SELECT quote_ident(current_user), ({prefixed(_SCHEMA, prefix)}) AS s"

@@ -1,4 +1,8 @@
-"""Takes snapshots of the variables that a client's function reads, so that they can be compared."""
+"""
+Takes snapshots of the variables that the user's connect function reads, so that they can be compared.
+
+Locks whose functions read equal values share connections, and a value that changes may mean another database.
+"""
 
 import json
 import os
@@ -9,20 +13,30 @@ from zkcoord._stores.sql import sources
 
 
 def copy_dependencies(client: Any) -> list[Any]:
-    return [_copied(one) for one in sources.dependencies_of(client)]
+    """
+    Return a function's code and the values that it reads, with a shallow copy of each dictionary.
+
+    A client that is no function, such as an engine, is its own only dependency.
+    """
+    return [_copied(dependency) for dependency in sources.dependencies_of(client)]
 
 
-def _copied(one: Any) -> Any:
+def _copied(value: Any) -> Any:
     """Return a copy of a dictionary, and anything else as it is."""
     try:
-        return {**one} if isinstance(one, dict) else one
+        return {**value} if isinstance(value, dict) else value
     except Exception as error:  # a lazy object that cannot be loaded here
         signals.reraise_if_from_handler(error)
-        return one
+        return value
 
 
 def fingerprint(one: object) -> object:
-    """Return what tells a setting apart from others. Not the text of an object, which may hide a password or URL."""
+    """
+    Return a value by which a setting can be compared with others.
+
+    That is the text of a string, integer or path, the JSON of a dictionary, and the id of any other object.
+    The text of such an object would not do, since it may hide a password or URL.
+    """
     if type(one) is dict:
         return _as_json(one) or tuple(_as_json({name: value}) or id(value) for name, value in one.items())
     try:
@@ -33,6 +47,7 @@ def fingerprint(one: object) -> object:
 
 
 def _as_json(settings: dict[Any, Any]) -> str:
+    """Return a dictionary as JSON, with fingerprints for the values that JSON lacks; "" if that fails."""
     try:
         return json.dumps(settings, default=fingerprint, skipkeys=True)
     except Exception as error:  # it contains itself, or another thread is changing it
