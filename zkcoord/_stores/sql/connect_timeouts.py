@@ -130,7 +130,7 @@ def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     return "" if is_limited else "give the client a connect timeout, such as connect_timeout=2"
 
 
-def options_in(uses: Iterable[Any]) -> dict[str, Any]:
+def options_in(dependencies: Iterable[Any]) -> dict[str, Any]:
     """
     Guess the options that a function passes to its driver, from the result of `dependencies_of` for it.
 
@@ -138,7 +138,7 @@ def options_in(uses: Iterable[Any]) -> dict[str, Any]:
     could be the name of a keyword argument counts as an option with the value True.
     """
     options: dict[str, Any] = {}
-    for dependency in uses:
+    for dependency in dependencies:
         kind = type(dependency)  # `isinstance` would load lazy objects
         if issubclass(kind, dict):
             options |= dependency

@@ -97,14 +97,14 @@ class ConnectFunction:
         fingerprints: the `fingerprint` of each dependency.
     """
 
-    def __init__(self, function: Any, uses: list[Any], marks: Marks) -> None:
+    def __init__(self, function: Any, dependencies: list[Any], fingerprints: Marks) -> None:
         self._function = function
-        self._uses = uses
-        self._marks = marks
+        self._uses = dependencies
+        self._marks = fingerprints
         self._place: DatabaseLocation | None = None  # that of the last connection that passed `check`
-        self._alike = _alike.get(marks) or _alike.setdefault(marks, WeakValueDictionary())
+        self._alike = _alike.get(fingerprints) or _alike.setdefault(fingerprints, WeakValueDictionary())
         if type(function) is FunctionType:
-            _note(function, marks)
+            _note(function, fingerprints)
             self._alike[id(function)] = function
 
     def connect(self, key: object) -> tuple[Any, Any]:

@@ -46,11 +46,15 @@ _STATEMENTS = {
 _OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
 
 
-def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, StoredRecord]:
+def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) -> dict[str, StoredRecord]:
     """
     Return records by path, as far as they exist. `paths_by_lock` maps each lock's path to the paths to read.
     """
-    paths = {(_stored_name(name), _stored_name(path)): path for name in wanted for path in wanted[name]}
+    paths = {
+        (_stored_name(name), _stored_name(path)): path
+        for name in paths_by_lock
+        for path in paths_by_lock[name]
+    }
     records = {
         (lock, key): StoredRecord(unescape_bytes(data), version, changed // 1000)
         for lock, key, data, version, changed in _rows(connection, "records", [*paths])
@@ -58,10 +62,12 @@ def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[s
     return {path: records[pair] for pair, path in paths.items() if pair in records}
 
 
-def read_reservations(connection: Any, lines: Sequence[str]) -> RecordsSnapshot:
+def read_reservations(connection: Any, queue_lock_paths: Sequence[str]) -> RecordsSnapshot:
     """Return all records of many reservations, given the paths of the locks under which those are stored."""
     return snapshot_of(
-        list(_rows(connection, "surveys", [(_stored_name(lock_path), None) for lock_path in lines]))
+        list(
+            _rows(connection, "surveys", [(_stored_name(lock_path), None) for lock_path in queue_lock_paths])
+        )
     )
 
 
@@ -103,28 +109,28 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
     return {name: LockListing([*members[name].values()], clocks.get(name, 0), descriptions) for name in names}
 
 
-def _rows(connection: Any, what: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
+def _rows(connection: Any, statement: str, pairs: Sequence[tuple[str, object]]) -> Iterator[Any]:
     """
     Run a named statement, in chunks if needed, and yield its rows. Yields nothing if the table is missing.
 
     Each pair has one value for the list ``{names}``, and one for ``{owners}``. The last pair pads the lists.
     """
-    table = "zkcoord_records" if what in ("records", "surveys") else "zkcoord_locks"
+    table = "zkcoord_records" if statement in ("records", "surveys") else "zkcoord_locks"
     for start in range(0, len(pairs), _SIZES[-1]):
         chunk = pairs[start : start + _SIZES[-1]]
         size = next(size for size in _SIZES if size >= len(chunk))
         values: dict[str, Any] = {"name": ""}
         for number in range(size):
             values[f"n{number}"], values[f"o{number}"] = chunk[min(number, len(chunk) - 1)]
-        read = partial(run_if_table_exists, _LISTINGS.run, connection, what, values, size)
+        read = partial(run_if_table_exists, _LISTINGS.run, connection, statement, values, size)
         yield from all_rows(read_if_table_in_catalog(connection, table, read))
 
 
-def _parts(kind: str, size: int) -> dict[str, str]:
+def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` values."""
     pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
-    overrides = _OF_POSTGRES if _KINDS[kind] is _POSTGRES else {}
-    return {**_KINDS[kind], **_STATEMENTS, **overrides, "pairs": pairs}
+    overrides = _OF_POSTGRES if _KINDS[driver_name] is _POSTGRES else {}
+    return {**_KINDS[driver_name], **_STATEMENTS, **overrides, "pairs": pairs}
 
 
 _LISTINGS = Statements(_parts)

@@ -72,8 +72,8 @@ def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
 def _look(connection: SqlSession, name: str) -> OpenTransaction | None:
     """Probe once, and return the transaction that has locked the row of the unheld lock, or None."""
 
-    def rows(what: str) -> list[Any]:
-        read = partial(run_if_table_exists, _PROBES.run, connection, what, {"name": _stored_name(name)})
+    def rows(statement: str) -> list[Any]:
+        read = partial(run_if_table_exists, _PROBES.run, connection, statement, {"name": _stored_name(name)})
         return all_rows(read_if_table_in_catalog(connection, "zkcoord_locks", read))
 
     candidates = rows("locked" if connection.is_postgres else "expired")

@@ -226,7 +226,7 @@ class SqlParticipantBackend:
             if cursor is NO_TABLE and head:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
-            if snapshot := self._written(connection, name, cursor, is_one=statement == "join"):
+            if snapshot := self._written(connection, name, cursor, is_combined=statement == "join"):
                 if statement != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
                 self._backend.sweep(connection)
@@ -269,7 +269,7 @@ class SqlParticipantBackend:
             values,
             len(edits),
         )
-        snapshot = self._written(connection, name, cursor, is_one=is_combined)
+        snapshot = self._written(connection, name, cursor, is_combined=is_combined)
         if description_statement and not is_combined and (snapshot or description_statement == "untell"):
             _run(connection, description_statement, name, values, len(edits))
         if snapshot and notified:
@@ -327,7 +327,7 @@ class SqlParticipantBackend:
             )
 
     def _written(
-        self, connection: Any, name: str, cursor: Any, *, is_one: bool
+        self, connection: Any, name: str, cursor: Any, *, is_combined: bool
     ) -> ParticipantsSnapshot | None:
         """
         Return the path's state after a write, whose result is `cursor`; None if the write has not changed the
@@ -336,7 +336,7 @@ class SqlParticipantBackend:
         PostgreSQL and combined statements return the state themselves. Otherwise it is read now, since any
         later state will do as well.
         """
-        if is_one or _is_postgres(connection):
+        if is_combined or _is_postgres(connection):
             row = next_row(cursor)
             return _snapshot(row, True) if row else None
         return self.read(connection, name)._replace(is_changed=True) if _has_changed(cursor) else None
@@ -364,7 +364,7 @@ def _has_changed(cursor: Any) -> bool:
     return bool(cursor.rowcount > 0)
 
 
-def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
+def _run(connection: Any, statement: str, name: str, values: dict[str, Any], size: int = 0) -> Any:
     """
     Run a named statement about the lock `name`. Return its result, or `NO_TABLE` if the table is missing.
 
@@ -375,7 +375,7 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
     deadline = clock.now() + _COLLIDE_S
     while True:
         try:
-            result = run_if_table_exists(_ROSTERS.run, connection, what, values, size)
+            result = run_if_table_exists(_ROSTERS.run, connection, statement, values, size)
             connection.on_reply()
             return result
         except Exception as error:
@@ -388,18 +388,18 @@ def _run(connection: Any, what: str, name: str, values: dict[str, Any], size: in
             values["written"] |= rows_before_error(error).rowcount
 
 
-def _parts(kind: str, size: int) -> dict[str, str]:
+def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` members, edits or costs."""
-    dialect = plain._KINDS[kind]
+    dialect = plain._KINDS[driver_name]
     overrides = (
         _OF_POSTGRES if dialect is plain._POSTGRES else _OF_MYSQL if dialect is plain._MYSQL else _OF_SQLITE
     )
 
-    def joined(*parts: str) -> str:
+    def concatenated(*parts: str) -> str:
         """Return the SQL expression that concatenates these expressions."""
         return f"concat({', '.join(parts)})" if overrides is _OF_MYSQL else f"({' || '.join(parts)})"
 
-    def filled(text: str, token: str = "{new_token}") -> str:
+    def fill_in(text: str, token: str = "{new_token}") -> str:
         """Return the SQL expression for `text` with its placeholders replaced by the token and the expiry."""
         for placeholder, number in ((TOKEN_PLACEHOLDER, token), (EXPIRY_PLACEHOLDER, "{expiry}")):
             text = f"replace({text}, '{placeholder}', {number if overrides is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
@@ -407,7 +407,7 @@ def _parts(kind: str, size: int) -> dict[str, str]:
 
     edited = "data"
     for index in range(size):
-        edited = f"replace({edited}, :old{index}, {filled(f':new{index}')})"
+        edited = f"replace({edited}, :old{index}, {fill_in(f':new{index}')})"
     # The capacity in use is the sum of each string's cost times its occurrences in the list. To count those,
     # each occurrence is replaced by a string that is one character longer. 1.0 avoids an overflow.
     costs = [
@@ -416,11 +416,11 @@ def _parts(kind: str, size: int) -> dict[str, str]:
     ]
     generated = {
         "has_room": f"AND {' + '.join(costs)} <= :most" if costs else "",
-        "first_roster": joined(":head", filled(":entry", "{began}"), ":end"),
-        "next_roster": joined(":head", filled(":entry"), ":end"),
-        "longer_roster": joined(
+        "first_roster": concatenated(":head", fill_in(":entry", "{began}"), ":end"),
+        "next_roster": concatenated(":head", fill_in(":entry"), ":end"),
+        "longer_roster": concatenated(
             f"substr(data, 1, {{characters}}(data) - {len(PARTICIPANTS_END)})",
-            filled(":entry"),
+            fill_in(":entry"),
             ":end",
         ),
         "edited": edited,

@@ -30,20 +30,22 @@ def _copied(value: Any) -> Any:
         return value
 
 
-def fingerprint(one: object) -> object:
+def fingerprint(setting: object) -> object:
     """
     Return a value by which a setting can be compared with others.
 
     That is the text of a string, integer or path, the JSON of a dictionary, and the id of any other object.
     The text of such an object would not do, since it may hide a password or URL.
     """
-    if type(one) is dict:
-        return _as_json(one) or tuple(_as_json({name: value}) or id(value) for name, value in one.items())
+    if type(setting) is dict:
+        return _as_json(setting) or tuple(
+            _as_json({name: value}) or id(value) for name, value in setting.items()
+        )
     try:
-        return str(one) if isinstance(one, str | int | os.PathLike) else id(one)
+        return str(setting) if isinstance(setting, str | int | os.PathLike) else id(setting)
     except Exception as error:  # a lazy object that cannot be loaded here
         signals.reraise_if_from_handler(error)
-        return id(one)
+        return id(setting)
 
 
 def _as_json(settings: dict[Any, Any]) -> str:
