@@ -124,10 +124,12 @@ def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
         )
     elif standby_names and synchronous_commit not in ("off", "local") and not unlogged:
         yield from _check_standbys(connection, standby_names)
-    remedies = ["set fsync = on"] * (fsync == "off") + ["set synchronous_commit = on"] * (
-        synchronous_commit == "off"
-    )
-    yield _persistence(remedies + ["make zkcoord's tables LOGGED"] * bool(unlogged))
+    remedies = ["set fsync = on"] if fsync == "off" else []
+    if synchronous_commit == "off":
+        remedies += ["set synchronous_commit = on"]
+    if unlogged:
+        remedies += ["make zkcoord's tables LOGGED"]
+    yield _persistence(remedies)
     if replicas and (not standby_names or synchronous_commit in ("off", "local")):
         yield Finding(
             "note",
@@ -187,7 +189,7 @@ def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
     if switches := [name for name, value in connection.rows(_READ_ONLY_SWITCHES) if value == "ON"]:
         text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
         yield Finding("fault", "writes", text)
-    yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] * (int(flush) in (0, 2)))
+    yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] if int(flush) in (0, 2) else [])
     if any(value == "ON" for _, value in connection.rows("SHOW VARIABLES WHERE Variable_name = 'wsrep_on'")):
         text = (
             "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"

@@ -18,6 +18,9 @@ from zkcoord.errors import ConfigError
 #: The flag of a server that offers TLS, which a client that wants it then uses. Source: MySQL's ``CLIENT_SSL``.
 _OFFERS_TLS = 1 << 11
 
+#: The first byte of a greeting.
+_PROTOCOL_VERSION = 10
+
 #: Longest wait for a greeting in seconds, unless the URL has a ``connect_timeout``.
 _GREETING_S = 5.0
 
@@ -83,7 +86,7 @@ class TlsCheck:
             # A greeting has the protocol's version, the server's version up to a NUL, 13 bytes, and then the
             # first two bytes of the flags.
             after_version = greeting.partition(b"\0")[2]
-            if greeting[0] == 10 and len(after_version) >= 15:
+            if greeting[0] == _PROTOCOL_VERSION and len(after_version) >= 15:
                 # Remember this even if the login fails: a server blocks a host that keeps breaking off its
                 # handshakes.
                 self._was_offered = bool(int.from_bytes(after_version[13:15], "little") & _OFFERS_TLS)

@@ -214,10 +214,12 @@ class SqlParticipantBackend:
         values |= {"end": PARTICIPANTS_END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.max_cost}
         for index, (substring, cost) in enumerate(room.costs.items()):
             values |= {f"part{index}": substring, f"longer{index}": f"{substring}.", f"cost{index}": cost}
-        statements = (
-            ["join"] if self._backend.can_batch(connection) else ["append", "make"] if head else ["append"]
-        )
-        for statement in [*statements, "reuse"] if head else statements:
+        # These are tried in order, until one has added the member.
+        if self._backend.can_batch(connection):
+            statements = ["join", "reuse"] if head else ["join"]
+        else:
+            statements = ["append", "make", "reuse"] if head else ["append"]
+        for statement in statements:
             if statement == "reuse" and room.costs and (current := self.read(connection, name)).owner:
                 # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a
                 # statement.
@@ -260,7 +262,12 @@ class SqlParticipantBackend:
                 f"new{index}": edit.new,
             }
         # The edits of one request are alike, so the first tells whether descriptions are stored or deleted.
-        description_statement = "tell" if edits[0].data else "" if edits[0].new else "untell"
+        if edits[0].data:
+            description_statement = "tell"
+        elif edits[0].new:
+            description_statement = ""
+        else:
+            description_statement = "untell"
         is_combined = bool(description_statement) and self._backend.can_batch(connection)
         cursor = _run(
             connection,
@@ -346,9 +353,12 @@ def _snapshot(row: Any, is_changed: bool) -> ParticipantsSnapshot:
     """
     Convert a row of owner, data, expiry and the server's time. A missing or expired row means a free path.
     """
-    if not row or row[2] <= row[3]:
+    if not row:
         return ParticipantsSnapshot(is_changed=is_changed)
-    return ParticipantsSnapshot(row[0], row[1], int(row[3]), is_changed)
+    owner, text, until_us, now_us = row
+    if until_us <= now_us:
+        return ParticipantsSnapshot(is_changed=is_changed)
+    return ParticipantsSnapshot(owner, text, int(now_us), is_changed)
 
 
 def _names(owners: Collection[str]) -> dict[str, str]:
@@ -391,9 +401,12 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
 def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` members, edits or costs."""
     dialect = plain._KINDS[driver_name]
-    overrides = (
-        _OF_POSTGRES if dialect is plain._POSTGRES else _OF_MYSQL if dialect is plain._MYSQL else _OF_SQLITE
-    )
+    if dialect is plain._POSTGRES:
+        overrides = _OF_POSTGRES
+    elif dialect is plain._MYSQL:
+        overrides = _OF_MYSQL
+    else:
+        overrides = _OF_SQLITE
 
     def concatenated(*parts: str) -> str:
         """Return the SQL expression that concatenates these expressions."""
@@ -402,7 +415,8 @@ def _parts(driver_name: str, size: int) -> dict[str, str]:
     def fill_in(text: str, token: str = "{new_token}") -> str:
         """Return the SQL expression for `text` with its placeholders replaced by the token and the expiry."""
         for placeholder, number in ((TOKEN_PLACEHOLDER, token), (EXPIRY_PLACEHOLDER, "{expiry}")):
-            text = f"replace({text}, '{placeholder}', {number if overrides is _OF_MYSQL else f'CAST({number} AS TEXT)'})"
+            replacement = number if overrides is _OF_MYSQL else f"CAST({number} AS TEXT)"
+            text = f"replace({text}, '{placeholder}', {replacement})"
         return text
 
     edited = "data"

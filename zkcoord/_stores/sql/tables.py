@@ -105,7 +105,9 @@ def grant_statements_for_login(error: Exception, prefix: str) -> str:
     )
     if match is None:
         return ""
-    return _ask_for(_grants(f"`{match[1]}`@`{match[2]}`", f"`{match[3]}`", prefix, is_postgres=False))
+    user = f"`{match[1]}`@`{match[2]}`"
+    database = f"`{match[3]}`"
+    return _ask_for(_grants(user, database, prefix, is_postgres=False))
 
 
 def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]:
