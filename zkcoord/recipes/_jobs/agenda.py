@@ -1,4 +1,10 @@
-"""The rules of a timer: which planned time is due, and which missed run is caught up. No I/O and no clock."""
+"""
+The rules of a timer: which planned time is due, and which missed run is caught up. No I/O and no clock.
+
+A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the *planned times* of their schedules. A
+*slot* is the run that belongs to one planned time. To *catch up* is to run a slot after its time has passed.
+A job's stored *plan* says which slot the job has reached, on any host.
+"""
 
 import heapq
 import math
@@ -24,51 +30,64 @@ class PendingRun:
     paced_s: float = 0.0  # for how long the timer itself has delayed the run
 
     def add_queue_delay(self, queued_at: float | None, now: float) -> None:
-        """Count the time for which its run, or the poll before that, has waited behind other jobs."""
+        """
+        Add to `paced_s` the time for which this run, or the poll of the job's schedule before it, was queued
+        behind other jobs.
+
+        Both times are by the monotonic clock. A `queued_at` of None means that nothing was queued.
+        """
         if queued_at is not None:
             self.paced_s += now - max(queued_at, self.since)
 
 
 class Agenda:
-    """The next planned time of each schedule. Times are in seconds since 1970."""
+    """
+    The next planned time of each job. Times are in seconds since 1970.
+
+    A job is known by the index of its timetable in `tables`.
+    """
 
     def __init__(self, tables: Sequence[Timetable], now: float) -> None:
         self._tables = list(dict.fromkeys(tables))  # jobs with one schedule share its arithmetic
-        self._jobs: dict[Timetable, list[int]] = {table: [] for table in self._tables}
-        for number, table in enumerate(tables):
-            self._jobs[table].append(number)
+        self._jobs: dict[Timetable, list[int]] = {timetable: [] for timetable in self._tables}
+        for job_index, timetable in enumerate(tables):
+            self._jobs[timetable].append(job_index)
         self._seen = now
         self._plan(now)
 
     @property
     def next_at(self) -> float:
+        """The earliest next planned time of any job; infinity if there are no jobs."""
         return self._heap[0][0] if self._heap else math.inf
 
     def due(self, now: float) -> Iterator[tuple[int, float, float, float]]:
         """
-        Yield each job whose time has come: its index, the time that was awaited, its planned time, and the next one.
+        For each job whose time has come, yield its index, the time that was expected, the newest planned
+        time, and the next.
 
-        If several of a job's times have passed, as during a suspend, only the newest is yielded. After a step back of
-        the clock, times come again: the store knows which of them are done.
+        If several of a job's times have passed, as during a suspend, the first two times differ, and the job
+        is yielded only once. After the clock is set back, times come again: the store knows which of them are
+        done.
         """
         if now < self._seen:
             self._plan(now)
         self._seen = now
         while self.next_at <= now:
-            awaited, index = self._heap[0]
-            planned, following = self._tables[index].planned_times_around(now)
-            heapq.heapreplace(self._heap, (following, index))
-            for number in self._jobs[self._tables[index]]:
-                yield number, awaited, planned, following
+            expected, timetable_index = self._heap[0]
+            planned, following = self._tables[timetable_index].planned_times_around(now)
+            heapq.heapreplace(self._heap, (following, timetable_index))
+            for job_index in self._jobs[self._tables[timetable_index]]:
+                yield job_index, expected, planned, following
 
     def _plan(self, now: float) -> None:
+        """Build the heap of (first planned time after `now`, index of the timetable)."""
         self._heap = sorted(
             (table.planned_times_around(now)[1], index) for index, table in enumerate(self._tables)
         )
 
 
 def planned_time_before(table: Timetable, planned: float) -> float:
-    """Return the last planned time before a moment."""
+    """Return the last planned time before the time `planned`."""
     return table.planned_times_around(planned - 0.5)[0]
 
 
@@ -86,9 +105,10 @@ def planned_slot(schedule: str, planned: float) -> Slot:
 
 def latest_start(due: PendingRun, catch_up_s: float | None) -> float:
     """
-    Return until when the first attempt at a slot may begin. From the next planned time on, that one is the newest.
+    Return the time until which the first attempt at a slot may begin, in seconds since 1970.
 
-    A run that has only waited behind other jobs is on time, however many there are.
+    That is `catch_up_s` after its planned time (None = no limit), and at most the next planned time, whose
+    slot then replaces it. A run that has only waited behind other jobs is on time, however many there are.
     """
     if catch_up_s is None:
         return due.next_planned_at
@@ -97,9 +117,10 @@ def latest_start(due: PendingRun, catch_up_s: float | None) -> float:
 
 def needs_catch_up(slot: Slot, history: JobHistory) -> bool:
     """
-    Return whether the newest planned time may still need a run, when a timer starts.
+    Return whether `slot`, that of the newest planned time, may still need a run when a timer starts.
 
-    A new job has this slot as its plan, and no run of it: the time had passed before the job was known.
+    A new job has this slot as its plan, but no attempt at it. It needs no run: the time had passed before the
+    job was known.
     """
     if history.plan is None or slot.due > history.plan.due:
         return True

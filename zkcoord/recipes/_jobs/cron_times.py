@@ -1,10 +1,13 @@
 """
 Finds the planned times of a cron expression in a time zone, as Debian's cron and cronie have them.
 
-A line whose minute or hour begins with a star follows the wall clock: it has no run at a time that a clock change
-skips, and two at a repeated one. Any other line runs once for each of its times, at the change if that skips the time.
+A *clock change* is a change of the zone's offset from UTC, as for summer time. An expression whose minute or
+hour begins with a star follows the wall clock: it has no run at a time that a clock change skips, and two at
+a repeated time. Any other expression runs once for each of its times, and at the change if that skips the
+time.
 
-cronsim only gets times without a zone. With one, it can loop for ever at a clock change, or step over a run.
+The library cronsim only gets times without a zone. With a zone, it can loop for ever at a clock change, or
+step over a run.
 """
 
 import math
@@ -15,7 +18,7 @@ from zkcoord import ConfigError
 #: No clock change is larger, and no two are closer together.
 _CHANGE_S = 86_400
 
-#: The search gives up after so many years, as cronsim does.
+#: The search gives up after this many years, as cronsim does.
 _YEARS = 50
 
 _EPOCH = datetime(1970, 1, 1)
@@ -27,44 +30,61 @@ def planned_times_around(cron: str, zone: tzinfo, moment: float) -> tuple[float,
 
 
 def follows_clock(cron: str) -> bool:
-    """Return whether a line has no run at a skipped time, and two at a repeated one."""
+    """Return whether an expression has no run at a skipped time, and two at a repeated time."""
     return any(field.startswith("*") for field in cron.split()[:2])
 
 
-def _nearest(cron: str, zone: tzinfo, moment: int, way: int) -> float:
-    """Return the nearest planned time after a moment if `way` is 1, and before it if that is -1."""
+def _nearest(cron: str, zone: tzinfo, moment: int, direction: int) -> float:
+    """
+    Return the nearest planned time after `moment` if `direction` is 1, and before `moment` if it is -1.
+
+    Raises `ConfigError` if clock changes skip all times of the expression.
+    """
     from cronsim import CronSim
 
     # At a clock change, the wall clock is out of order. So the search begins before the change, and ends after it.
-    first, last = (min, max) if way > 0 else (max, min)
+    first_in_search, last_in_search = (min, max) if direction > 0 else (max, min)
     is_wildcard = follows_clock(cron)
-    start = first(_readings(zone, moment))
-    best = None
+    start = first_in_search(_readings(zone, moment))
+    nearest = None
     end = None
-    for wall in CronSim(cron, start, reverse=way < 0):
-        for time in _times(wall, zone, is_wildcard):
-            if way * time > way * moment and (best is None or way * time < way * best):
-                best = time
-                end = last(_readings(zone, time))
-        if (end and last(wall, end) == wall) or (best is None and abs(wall.year - start.year) > _YEARS):
+    for wall_time in CronSim(cron, start, reverse=direction < 0):
+        for time in _times(wall_time, zone, is_wildcard):
+            if direction * time > direction * moment and (
+                nearest is None or direction * time < direction * nearest
+            ):
+                nearest = time
+                end = last_in_search(_readings(zone, time))
+        if (end and last_in_search(wall_time, end) == wall_time) or (
+            nearest is None and abs(wall_time.year - start.year) > _YEARS
+        ):
             break
-    if best is None:
+    if nearest is None:
         raise ConfigError(f"slot {cron!r} is never due in {zone}: clock changes skip all its times")
-    return best
+    return nearest
 
 
 def _readings(zone: tzinfo, moment: float) -> list[datetime]:
     """Return what the wall clock would show at a moment with each offset that is in force near it."""
-    near = (datetime.fromtimestamp(moment + step, zone) for step in (-_CHANGE_S, _CHANGE_S))
-    return [_EPOCH + timedelta(seconds=moment) + (one.utcoffset() or timedelta()) for one in near]
+    local_times = (datetime.fromtimestamp(moment + shift_s, zone) for shift_s in (-_CHANGE_S, _CHANGE_S))
+    return [
+        _EPOCH + timedelta(seconds=moment) + (local_time.utcoffset() or timedelta())
+        for local_time in local_times
+    ]
 
 
-def _times(wall: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
-    """Return when a line runs for one of its times on the wall clock."""
+def _times(wall_time: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
+    """
+    Return when an expression runs for one of its times on the wall clock: at none, one or two times since
+    1970.
+
+    `is_wildcard` says that the expression follows the wall clock. For a time that is not repeated, it gets
+    the same value twice.
+    """
     while True:
-        earlier, later = (wall.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))
+        earlier, later = (wall_time.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))
         if earlier <= later:  # They are the other way round for a time that is skipped.
             return [earlier, later] if is_wildcard else [earlier]
         if is_wildcard:
             return []
-        wall += timedelta(minutes=1)
+        wall_time += timedelta(minutes=1)

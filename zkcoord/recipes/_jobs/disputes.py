@@ -1,19 +1,26 @@
 """
 The rules by which timers with different schedules for one job agree on one of them. No I/O and no clock.
 
-The job's record has one schedule, and only hosts with that schedule run the job. A timer with another one, a *rival*,
-may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot simply ask:
+A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned
+time, and its `asked` is that time. A job's stored *plan* says which slot the job has reached, and when its
+next run is expected.
 
-1. A timer that has just started assumes a deployment, and replaces a schedule for which no host sends heartbeats.
-2. That opens a *dispute*. While it lasts, the hosts with the stored schedule send heartbeats, and rivals poll them. A
-   rival replaces the schedule only after the heartbeats have stopped. So neither an old host that restarts during a
-   deployment nor a host with another time zone takes the job back.
-3. The dispute ends an hour after the rival's next planned time. A rival that is still running has noticed the change
-   by then, and prolongs the dispute.
-4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as those of
-   0.3.0 and ``zkcoord run``. The timer replaces that schedule only after it has missed a run.
+The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting
+schedule, a *rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot
+simply ask them:
 
-The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
+1. A timer that has just started assumes a deployment, and replaces a schedule for which no host sends
+   heartbeats.
+2. That opens a *dispute*. While it lasts, the hosts with the stored schedule send heartbeats, and rivals poll
+   them. A rival replaces the schedule only after the heartbeats have stopped. So neither an old host that
+   restarts during a deployment nor a host with another time zone takes the job back.
+3. The dispute ends an hour after the rival's next planned time. A rival that is still running has noticed the
+   change by then, and prolongs the dispute.
+4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as
+   those of 0.3.0 and ``zkcoord run``. The timer replaces that schedule only after it has missed a run.
+
+The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do
+not know.
 """
 
 from contextlib import suppress
@@ -29,7 +36,7 @@ from zkcoord.recipes._jobs.zones import zone_named
 #: The last segment of the record's path. As with the pauses, no slot has this name, and each release leaves it alone.
 RECORD_NAME = f"{SLOT_PREFIX}%dispute"
 
-#: The hosts of a schedule are gone once they have missed so many heartbeats.
+#: The hosts of a schedule count as gone once they have missed this many heartbeats.
 MISSED_BEATS = 3
 
 #: Limits of the seconds between two heartbeats. Silence must be noticed before a run is overdue, after two minutes.
@@ -50,12 +57,14 @@ def heartbeat_interval_s(gap_s: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Dispute:
-    """The record of a dispute. Schedules are as `schedule_text` gives them, and times in seconds since 1970."""
+    """
+    The record of a dispute. Schedules are texts that include their zone, and times are in seconds since 1970.
+    """
 
     holder: str = ""  # the schedule whose hosts have sent the last heartbeat
-    beat_at: float = 0.0
+    beat_at: float = 0.0  # when that heartbeat was sent
     beat_s: float = LONGEST_BEAT_S  # the seconds until the next heartbeat
-    rival: str = ""
+    rival: str = ""  # the conflicting schedule
     rival_at: float = 0.0  # the next planned time of the rival
     rival_beat_s: float = LONGEST_BEAT_S  # the seconds between the heartbeats of the rival schedule
 
@@ -63,12 +72,23 @@ class Dispute:
         return now > self.rival_at + _LINGER_S
 
     def with_heartbeat(self, holder: str, gap_s: float, now: float) -> Dispute:
+        """
+        Return a copy with a heartbeat at `now` for the schedule `holder`, whose runs are `gap_s` apart.
+
+        Heartbeats come as often as the more frequent of the two schedules needs them.
+        """
         return replace(
             self, holder=holder, beat_at=now, beat_s=min(self.rival_beat_s, heartbeat_interval_s(gap_s))
         )
 
     def with_conflicting_schedule(self, rival: str, next_at: float, gap_s: float) -> Dispute:
-        """Note a rival. Several rivals do not overwrite each other in turn, and none shortens the dispute."""
+        """
+        Return the dispute with the schedule `rival`, whose next run is at `next_at`, and whose runs are
+        `gap_s` apart.
+
+        The dispute is unchanged if the rival that it has already lasts as long and needs heartbeats as often.
+        So several rivals do not keep overwriting each other, and none shortens the dispute.
+        """
         beat_s = min(self.rival_beat_s, heartbeat_interval_s(gap_s))
         if next_at <= self.rival_at and beat_s == self.rival_beat_s and self.rival != self.holder:
             return self
@@ -80,32 +100,45 @@ class Dispute:
 
 
 def dispute_of(fields: dict[str, Any] | None) -> Dispute:
-    """Return a dispute from its `Dispute.fields`. Without readable ones, it is one that is long over."""
+    """
+    Return the dispute that `Dispute.fields` has stored. Without valid fields, return one that has long
+    expired.
+    """
     dispute = Dispute(**{name: value for name, value in (fields or {}).items() if name in Dispute.__slots__})
-    beats: tuple[Any, ...] = dispute.beat_s, dispute.rival_beat_s
-    if not all(isinstance(number, int | float) for number in (dispute.beat_at, dispute.rival_at, *beats)):
+    intervals_s: tuple[Any, ...] = dispute.beat_s, dispute.rival_beat_s
+    if not all(
+        isinstance(number, int | float) for number in (dispute.beat_at, dispute.rival_at, *intervals_s)
+    ):
         return Dispute()
-    return dispute if _SHORTEST_BEAT_S <= min(beats) <= max(beats) <= LONGEST_BEAT_S else Dispute()
+    return (
+        dispute if _SHORTEST_BEAT_S <= min(intervals_s) <= max(intervals_s) <= LONGEST_BEAT_S else Dispute()
+    )
 
 
 class ConflictingSchedule:
-    """What one timer has seen of a schedule that is not its own."""
+    """
+    What one timer has seen of a stored schedule that is not its own.
+
+    `is_starting` says that the timer has found that schedule at its first poll, which suggests a deployment.
+    """
 
     def __init__(self, *, is_starting: bool) -> None:
         self.stored_schedule = ""  # the job's schedule at the last poll
         self._is_starting = is_starting
         self._beat_at = 0.0  # the time of the last heartbeat that this timer has seen
         self._polled_at = 0.0
-        self._silent_s = 0.0
+        self._silent_s = 0.0  # for how long no new heartbeat has been seen
         self._expected_at = 0.0  # when the stored schedule has its next run
 
     def may_replace(
         self, own: str, stored: str, dispute: Dispute, expected: tuple[float, float] | None, now: float
     ) -> bool:
         """
-        Take note of a poll, and return whether the hosts with the stored schedule count as gone.
+        Record what a poll has read, and return whether the hosts with the stored schedule count as gone.
 
-        `expected` is when the job's next run is expected, and when that run is overdue.
+        `own` is this timer's schedule, and `stored` is the job's. `expected` is when the job's next run is
+        expected, and when that run is overdue. Without heartbeats, a running timer waits until halfway
+        between those times.
         """
         next_at, overdue_at = expected or (0.0, 0.0)
         self.stored_schedule = stored
@@ -119,7 +152,12 @@ class ConflictingSchedule:
         return self._is_starting or now > (next_at + overdue_at) / 2
 
     def _silence_s(self, dispute: Dispute, now: float) -> float:
-        """Only the first poll compares the clocks of two hosts. An outage or a suspend counts as one missed beat."""
+        """
+        Update and return the seconds for which the hosts with the stored schedule have sent no heartbeat.
+
+        Only the first poll compares the clocks of two hosts. An outage or a suspend between two polls counts
+        as one missed heartbeat.
+        """
         if not self._beat_at:
             self._silent_s = max(0.0, now - dispute.beat_at)
         elif dispute.beat_at != self._beat_at:
@@ -132,10 +170,12 @@ class ConflictingSchedule:
 
     def should_catch_up(self, planned: float, following: float, history: JobHistory, now: float) -> bool:
         """
-        Return whether to catch up a planned time that this timer has left to the hosts with the former schedule.
+        Return whether to catch up the time `planned`, which this timer has left to the hosts with the former
+        schedule.
 
-        Either those hosts were already gone at that time. Or they left before their own run of the same period, so
-        that the period would have no run at all.
+        It is caught up only before the `following` planned time, and in two cases. Either those hosts were
+        already gone at that time. Or they left before their own run of the same period, so that the period
+        would have no run at all.
         """
         if not planned <= now < following:
             return False
@@ -154,8 +194,9 @@ def stored_timetable(history: JobHistory) -> Timetable | None:
         with suppress(ConfigError):
             if zone is None:
                 return timetable_of(history.schedule)
+            # This raises if the zone is unknown here.
             zone_named(zone)
-            return (table := parse_schedule(history.schedule)) and replace(table, zone=zone)
+            return (timetable := parse_schedule(history.schedule)) and replace(timetable, zone=zone)
     return None
 
 
@@ -165,13 +206,15 @@ def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) ->
     if stored is None or now < (history.next_at() or 0.0):
         return False
     moment = now
-    first = first_missed_time(stored, history)
+    first_missed = first_missed_time(stored, history)
+    # Step back from `now`, each time to the earlier of the two schedules' last times, until they are the
+    # same.
     for _ in range(_MOST_STEPS):
         moment, later = sorted(
             (stored.planned_times_around(moment)[0], table.planned_times_around(moment)[0])
         )
-        if moment < first or moment == later:
-            return moment >= first
+        if moment < first_missed or moment == later:
+            return moment >= first_missed
     return False
 
 
@@ -179,21 +222,22 @@ def with_changed_schedule(
     history: JobHistory, last: Slot, upcoming: Slot, before: Slot | None = None
 ) -> tuple[JobHistory, str | None]:
     """
-    Return a job with the schedule of two slots, the last planned one and the next, and the name of one that is done.
+    Return the job's history with a new schedule, and the name of a slot to mark as done, or None.
 
-    The new times count from now, so the change starts no run. If the former schedule has already done the next slot,
-    under the same name or for the same moment, the job's next run is the one after that.
+    `last` and `upcoming` are the slots of the new schedule's last and next planned time. The new times count
+    from now, so the change starts no run. If the former schedule has already done the next slot, under the
+    same name or for the same moment, the job's next run is the one after that.
 
-    `before` is the slot before `last`, if the job has missed a time that both schedules plan. The times then count from
-    that slot, so that each host catches up `last`, as it would without the change.
+    `before` is the slot before `last`, if the job has missed a time that both schedules plan. The times then
+    count from that slot, so that each host catches up `last`, as it would without the change.
 
-    Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails may
-    leave only the old hosts, which are idle, and take the job back at their next planned time.
+    Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails
+    may leave only the old hosts, which are idle, and take the job back at their next planned time.
     """
 
     def is_done(slot: Slot) -> bool:
-        done = (run for run in history.counted_attempts() if run.state is SlotState.DONE)
-        return any(run.slot == slot.name or run.asked == slot.asked for run in done)
+        done_runs = (run for run in history.counted_attempts() if run.state is SlotState.DONE)
+        return any(run.slot == slot.name or run.asked == slot.asked for run in done_runs)
 
     slot = upcoming if is_done(upcoming) else last
     if before is not None and not is_done(slot):
@@ -201,8 +245,8 @@ def with_changed_schedule(
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)
-    after = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
-    return after, slot.name if is_done(slot) else None
+    new_history = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
+    return new_history, slot.name if is_done(slot) else None
 
 
 def unfinished_attempt(history: JobHistory, now: float) -> JobAttempt | None:

@@ -1,4 +1,9 @@
-"""Calls ``on_end=`` with a time limit. Whatever the hook does, the job's result stays."""
+"""
+Calls the user's ``on_end=`` hook of a job, with a timeout. Whatever the hook does, the job's result stays.
+
+The hook is called when a *slot*, which is one scheduled time or named run of the job, is done or has failed
+for good.
+"""
 
 import asyncio
 import inspect
@@ -45,9 +50,13 @@ class SlotEnd:
 
 
 async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
-    """Call a hook and log its failure. A plain function gets a thread, which is left behind after `limit_s`."""
-    until = clock.deadline_in(limit_s)
-    is_over = OneShotEvent()
+    """
+    Call `hook` with `end`, and wait up to `limit_s` seconds for it. An error or a timeout is logged.
+
+    A plain function runs in a new thread, which is left behind after the timeout.
+    """
+    deadline = clock.deadline_in(limit_s)
+    has_returned = OneShotEvent()
     results: list[Any] = []
 
     def call() -> None:
@@ -59,7 +68,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             signals.forward_to_main_greenlet(error)
             log_failure(end, error)
-        is_over.set()
+        has_returned.set()
 
     try:
         if ASYNC and inspect.iscoroutinefunction(hook):
@@ -72,10 +81,10 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             process.mark_as_own(
                 threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
             ).start()
-        if not await is_over.wait_until(until):
+        if not await has_returned.wait_until(deadline):
             raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
-            async with asyncio.timeout(until - clock.now()), user_call_async():
+            async with asyncio.timeout(deadline - clock.now()), user_call_async():
                 await results[0]
     except (Exception, SystemExit) as error:
         signals.reraise_if_from_handler(error)
@@ -83,17 +92,21 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
 
 
 def run_to_end(result: object, limit_s: float) -> None:
-    """Run the coroutine of a hook whose job has no event loop."""
+    """
+    If a hook's `result` is a coroutine, run it in a new event loop. This is for a job that has no event loop.
+    """
     if inspect.iscoroutine(result):
         asyncio.run(_awaited(result, limit_s))
 
 
 async def _awaited(hook: Awaitable[object], limit_s: float) -> None:
+    """Await the result of a hook as user code, and cancel it after `timeout_s` seconds."""
     async with asyncio.timeout(limit_s), user_call_async(has_caller=False):
         await hook
 
 
 def log_failure(end: SlotEnd, error: BaseException) -> None:
+    """Log that the hook has failed with `error`, or has timed out."""
     extra = as_event(
         "job.on_end_failed", path=end.path, slot=end.slot, outcome=end.outcome, error=type(error).__name__
     )

@@ -1,4 +1,10 @@
-"""Recognizes a start that its schedule does not explain: the timer has other times than the slot."""
+"""
+Recognizes a start of a job that its schedule does not explain.
+
+An outside timer, such as cron, starts the job, and the schedule that zkcoord is given says which *slot*, or
+planned time, the start belongs to. If the timer has other times than that schedule, a start can find its slot
+already done, and a run is lost without an error.
+"""
 
 import os
 from datetime import UTC, datetime
@@ -14,9 +20,10 @@ _UNDER_A_MINUTE_S = 50.0
 
 def late_start_warning(path: str, slot: Slot, allowed_s: float, last: JobAttempt | None) -> str | None:
     """
-    Return the warning for a start that has not run; None if it came in time, or at most `allowed_s` later.
+    Return the warning for a start that found its slot ended, and came long after the slot's planned time.
 
-    No run is lost either if the start came together with the one that has made the slot's `last` attempt.
+    Return None if the schedule has no exact times, or the start came in time or at most `allowed_s` later. No
+    run is lost either if the start came together with the start that made the slot's `last` attempt.
     """
     punctual_s = min(_PUNCTUAL_S, max(slot.gap_s / 6, min(slot.gap_s / 2, _UNDER_A_MINUTE_S)))
     if not slot.is_exact or slot.asked - slot.due <= allowed_s + punctual_s:
@@ -25,11 +32,11 @@ def late_start_warning(path: str, slot: Slot, allowed_s: float, last: JobAttempt
         return None
     schedule = schedule_text(slot.schedule, slot.plan)
     zone = os.environ.get("CRON_TZ")
-    doubt = "Does the timer use other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
+    hint = "Does the timer use other times, another time zone, or other numbers for weekdays (here, 1 is Monday)?"
     if zone and slot.plan and zone != slot.plan.zone:
-        doubt = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."
+        hint = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."
     return (
         f"not run: {path} was started at {datetime.fromtimestamp(slot.asked, UTC):%a %Y-%m-%d %H:%M:%SZ}, but the last"
-        f" time of its schedule {schedule} was {slot.name}, and that run needs no other. {doubt} If starts are late on"
+        f" time of its schedule {schedule} was {slot.name}, and that run needs no other. {hint} If starts are late on"
         " purpose, say by how much with --late or late="
     )

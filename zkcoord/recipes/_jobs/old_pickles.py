@@ -5,14 +5,20 @@ from typing import Any
 
 
 class Discarded:
-    """A part that only the first release used. 1.5.4 keeps it when it stores such a pickle again."""
+    """
+    Stands in for an object that only the first release used. 1.5.4 keeps it when it stores such a pickle
+    again.
+    """
 
 
 sys.modules["zkcoord._aliases.pickled"] = sys.modules[__name__]  # where those pickles have that class
 
 
 def migrate_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state with dicts in place of the job and the options."""
+    """
+    Return a pickle's state in today's form: with dicts in place of the job and the options, and without
+    `Discarded` values.
+    """
     if isinstance(state["_job"], dict):
         return state
     kept = {name: value for name, value in state.items() if not isinstance(value, Discarded)}

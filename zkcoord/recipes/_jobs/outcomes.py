@@ -1,4 +1,10 @@
-"""How an attempt and a call can end, in the terms of a command: exit code 0, another code, or a signal."""
+"""
+How the work of a job has ended, in the terms of a command: exit code 0, another code, or an interruption.
+
+A *slot* is one occasion on which one of several hosts should run a job. An *attempt* is one start of the
+slot's work, under the job's lock. A *call* is one host's part in the slot, in which it makes any number of
+attempts, or none.
+"""
 
 import re
 import traceback
@@ -25,11 +31,12 @@ class AttemptOutcome:
     value: Any = None  # what it has returned
     saw_no_loss: bool = True  # False = the work has seen a loss of the lock, and so may have returned early
     is_interrupted: bool = False  # the caller is to end at once, as after Ctrl-C
-    # It fails, and no host retries it: it has reported success after it was asked to end, or no host can try again.
+    # The attempt has failed, and no host may retry it: the work has reported success after it was asked to
+    # stop, or no host can try again.
     is_final: bool = False
-    is_for_task_queue: bool = (
-        False  # the caller's task queue must get it now, so this call does not try again
-    )
+    # The task queue that runs the function, such as Celery, must get the error or value now, so this call
+    # does not retry.
+    is_for_task_queue: bool = False
 
     @property
     def state(self) -> SlotState:
@@ -45,17 +52,18 @@ class AttemptOutcome:
 class CallResult:
     """How a call has ended."""
 
+    # DONE, FAILED, DIED or SKIPPED. After a failure on this host, other hosts may still retry the slot.
     state: (
         SlotState  # DONE, FAILED, DIED or SKIPPED. After a failure on this host, the slot may still be open
     )
     number: int = 0  # of the last attempt
     wrote_final_record: bool = False  # this call has written the slot's final record
     outcome: AttemptOutcome | None = None  # of the last attempt, if it was made here
-    last_attempt: JobAttempt | None = None  # else that attempt, while it is in the job's history
+    last_attempt: JobAttempt | None = None  # otherwise that attempt, if the job's history has it
     loss: ZkCoordError | None = None  # the lock was lost during or after the attempt here
-    pause: Pause | None = (
-        None  # has kept it from running. The state is SKIPPED, or FAILED after an attempt here
-    )
+    # The pause of the job that has stopped the call. The state is then SKIPPED, or FAILED after an attempt
+    # here.
+    pause: Pause | None = None
 
     @property
     def exit_code(self) -> int:
@@ -67,27 +75,34 @@ class CallResult:
         if self.state is SlotState.DIED:
             return LOST_EXIT_CODE
         text = self.last_attempt.error or "" if self.last_attempt else ""
-        found = re.match(r"exit code ([1-9]\d{0,2})\b", text)
-        if found and int(found[1]) < 256:
-            return int(found[1])
+        match = re.match(r"exit code ([1-9]\d{0,2})\b", text)
+        if match and int(match[1]) < 256:
+            return int(match[1])
         return LOST_EXIT_CODE if text.startswith(GrantLostError.__name__) else 1
 
     def failure_message(self, slot: str) -> str:
-        """Return a sentence on a slot whose last attempt has failed elsewhere, or has died."""
+        """
+        Return a sentence about the slot named `slot`, whose last attempt has failed on another host, or has
+        died.
+        """
         where = f" on {self.last_attempt.host}" if self.last_attempt else ""
         if self.state is SlotState.DIED:
             return f"the process{where} that made the last of {self.number} attempts at slot {slot} has died"
-        why = (
+        first_error_line = (
             f": {self.last_attempt.error.splitlines()[0]}"
             if self.last_attempt and self.last_attempt.error
             else ""
         )
-        return f"the last of {self.number} attempts at slot {slot} has failed{where}{why}"
+        return f"the last of {self.number} attempts at slot {slot} has failed{where}{first_error_line}"
 
 
 def result_of(found: SlotProgress, *, is_here: bool = False) -> CallResult:
-    """Return the result of a slot that has ended without an attempt here. `is_here`: this call has found it dead."""
-    # The record of a slot calls a death a failure.
+    """
+    Return the result of a call that finds its slot ended, without an outcome of its own.
+
+    `is_here` says that this call has found the last attempt dead, and has written the slot's final record.
+    """
+    # The slot's record says FAILED after a death, too. Only the job's history distinguishes the two.
     has_died = (
         found.final_state is SlotState.FAILED
         and found.last_attempt is not None
@@ -98,23 +113,35 @@ def result_of(found: SlotProgress, *, is_here: bool = False) -> CallResult:
 
 
 def outcome_of_error(error: BaseException, *, is_kept: bool = False, is_whole: bool = True) -> AttemptOutcome:
-    """Return the ending of a function that has raised. With `is_kept`, the error's text is stored, too."""
-    is_stop = is_interruption(error)
-    if isinstance(error, SystemExit) and not is_stop:
+    """
+    Return the outcome of an attempt whose function has raised `error`. ``sys.exit(0)`` counts as done.
+
+    With `is_kept`, the error's text is stored, and not only its class. `is_whole` says that the work has not
+    seen a loss of the lock.
+    """
+    is_interrupted = is_interruption(error)
+    if isinstance(error, SystemExit) and not is_interrupted:
         if error.code in (0, None):  # as the ``main`` of many programs ends
             return AttemptOutcome(0, error=error, saw_no_loss=is_whole)
         code = int(error.code) if isinstance(error.code, int) else 1
-        more = error.code if is_kept and not isinstance(error.code, int) else None
-        return AttemptOutcome(code, failure_text(f"exit code {code}", more and str(more)), error)
+        exit_message = error.code if is_kept and not isinstance(error.code, int) else None
+        return AttemptOutcome(
+            code, failure_text(f"exit code {code}", exit_message and str(exit_message)), error
+        )
     code = 1
-    head = type(error).__name__
+    first_line = type(error).__name__
     if isinstance(error, GrantLostError):
         code = LOST_EXIT_CODE
-        head = f"{GrantLostError.__name__} ({error.reason})"
+        first_line = f"{GrantLostError.__name__} ({error.reason})"
     text = "".join(traceback.format_exception_only(error)).rstrip() if is_kept else None
-    return AttemptOutcome(code, failure_text(head, text), error, saw_no_loss=is_whole, is_interrupted=is_stop)
+    return AttemptOutcome(
+        code, failure_text(first_line, text), error, saw_no_loss=is_whole, is_interrupted=is_interrupted
+    )
 
 
 def failure_text(head: str, output: str | None) -> str:
-    """Return what is stored of a failure: a first line without secrets, and the end of the output that is kept."""
+    """
+    Return what is stored of a failure: `head`, a first line without secrets, and as much of the end of
+    `output` as fits.
+    """
     return f"{head}\n{output[len(head) + 1 - MAX_ERROR_LENGTH :]}" if output else head

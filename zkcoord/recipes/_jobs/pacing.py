@@ -1,41 +1,51 @@
 """
-Paces the starts of a timer. No I/O and no clock.
+Limits how many jobs a timer, such as `Scheduler`, starts at a time. No I/O and no clock.
 
-Thousands of jobs that start at once spend their time on threads and timeouts. So only a few may wait for the store's
-first answer at a time. The later requests of a run share the same connections, so starts follow the speed of the store
-and of this process. A job that works, or waits for another host, has had its first answer, and holds up no other job.
+A *start* is that of a worker thread or task, either for a *run* of a job or for a *poll* of its stored
+schedule.
+
+Thousands of jobs that start at once spend their time on threads and timeouts. So only a few may wait for the
+store's first reply at a time. The later requests of a run share the same connections, so starts follow the
+speed of the store and of this process. A job that works, or waits for another host, has had its first reply,
+and delays no other job.
 """
 
 import math
 from collections import deque
 
-#: At most this many starting jobs wait for their store's first answer at a time.
+#: At most this many starting jobs wait for their store's first reply at a time.
 MOST_STARTING = 16
 
-#: If none of them gets an answer for this many seconds, more jobs may start, since those may use another store.
+#: If none of them gets a reply for this many seconds, more jobs may start, since those may use another store.
 STALLED_S = 1.0
 
 
 class StartThrottle[T]:
-    """Runs and polls wait in two queues that take turns, so neither kind starves the other."""
+    """
+    Queues starts, and admits a few at a time. Runs and polls have two queues that alternate, so neither
+    starves.
+    """
 
     def __init__(self) -> None:
         self._runs: deque[T] = deque()
         self._polls: deque[T] = deque()
         self._is_turn_of_polls = False
-        self._starting: set[T] = set()
-        self._moved_at = -math.inf
+        self._starting: set[T] = set()  # the admitted starts that have had no reply yet
+        self._moved_at = -math.inf  # when a start was last admitted, or had its reply
 
     @property
     def next_at(self) -> float:
-        """When `admit` has a start to return, even if none is answered."""
+        """When `admit` will return a start, even if no reply comes; infinity if none is queued."""
         return self._moved_at + STALLED_S if self._runs or self._polls else math.inf
 
     def add(self, start: T, *, is_poll: bool) -> None:
+        """Queue a start, for `admit` to return later."""
         (self._polls if is_poll else self._runs).append(start)
 
     def admit(self, now: float) -> T | None:
-        """Return a start that may begin now."""
+        """
+        Return the next queued start; None if there is none, or too many starts wait for their first reply.
+        """
         if now >= self._moved_at + STALLED_S:
             self._starting.clear()
         if len(self._starting) >= MOST_STARTING or not (self._runs or self._polls):
@@ -48,7 +58,7 @@ class StartThrottle[T]:
         return start
 
     def mark_replied(self, start: T, now: float) -> None:
-        """Note that a start has had its first answer, or has ended."""
+        """Record that a start has had its first reply, or has ended, so that another can be admitted."""
         if start in self._starting:
             self._starting.remove(start)
             self._moved_at = now

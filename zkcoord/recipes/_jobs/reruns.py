@@ -1,12 +1,17 @@
 """
-Running a job's function again by hand: the command that does it, and which call has been that attempt.
+Supports running a job's function again by hand: builds the command for that, and tracks which call is the
+rerun.
 
-Under ``zkcoord run --again``, the first call of ``once`` or ``RunOnce.run`` with the command's path gets its slot,
-attempt number and fencing token, and runs its ``on_end`` hook. Later calls find the slot done. A call on another
+A *slot* is one scheduled time or named run of a job, which normally runs only once. ``zkcoord run --again``
+holds the job's lock, begins another attempt at a slot, and starts the user's program. A `Rerun` describes
+that attempt.
+
+In that program, the first call of ``once`` or ``RunOnce.run`` with the command's path gets its slot, attempt
+number and fencing token, and runs its ``on_end`` hook. Later calls find the slot done. A call on another
 store raises ``ConfigError``.
 
-A function with another path is not run again. If its slot has ended, it logs a warning with the right command, unless
-the command's function was called first.
+A function with another path is not run again. If its slot has ended, it logs a warning with the right
+command, unless the command's function was called first.
 """
 
 import os
@@ -16,37 +21,47 @@ from zkcoord.errors import shell_command
 from zkcoord.recipes._jobs.slots import Slot
 from zkcoord.recipes._jobs.zones import intended_zone
 
-#: The id of the call that is the attempt of the surrounding ``zkcoord run --again``, and whether it has done the work.
+#: For the surrounding ``zkcoord run --again``: the id of the call in this process that does its work.
 claiming_call_ids: dict[Rerun, str] = {}
+#: The reruns whose work that call has done.
 completed: set[Rerun] = set()
 
 
 def wrong_job_warning(path: str, slot: Slot) -> str | None:
-    """Return the warning for a skipped call under ``zkcoord run --again`` with another path, which reports success."""
-    job = job_run_again()
-    if job in (None, path) or claiming_call_ids:
+    """
+    Return the warning for a call that was skipped under a ``zkcoord run --again`` for another job.
+
+    That command would report success, although nothing ran. Return None if there is no such command, it is
+    for the job at `path`, or a call has already begun its work.
+    """
+    rerun_path = job_run_again()
+    if rerun_path in (None, path) or claiming_call_ids:
         return None
     return (
         f"not run: slot {slot.name} of {path} is already recorded, and the `zkcoord run --again` around this process is"
-        f" for {job}: {how_to_rerun(path, slot)}"
+        f" for {rerun_path}: {how_to_rerun(path, slot)}"
     )
 
 
 def how_to_rerun(path: str, slot: Slot) -> str:
-    """Return the advice for a slot that has failed for good. It has the zone, since a shell may have another one."""
-    if (
-        slot.schedule is None
-    ):  # Under `run --again`, a server that migrates at its start would keep the job's lock.
+    """
+    Return the hint that says how to run a slot again. Its command has the time zone, since a shell may have
+    another.
+    """
+    if slot.schedule is None:
+        # Do not suggest `run --again` here: a server that migrates at its start would keep the job's lock.
         command = shell_command(["zkcoord", "forget", path, "--slot-name", slot.name])
         return (
             f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS, and then start the job"
         )
-    before = []
+    environment = []
     text = slot.text
     zone = slot.plan.zone if slot.plan else None
     if zone and slot.schedule != "day":
         text = f"CRON_TZ={zone} {slot.schedule}"
     elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
-        before = [f"TZ={intended_zone() or os.environ['TZ']}"]
-    command = shell_command([*before, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"])
+        environment = [f"TZ={intended_zone() or os.environ['TZ']}"]
+    command = shell_command(
+        [*environment, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"]
+    )
     return f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS; COMMAND is what starts the job"

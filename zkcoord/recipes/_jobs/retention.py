@@ -1,9 +1,14 @@
 """
-Which names a job keeps, and when it looks for those that it may forget. No I/O.
+Which named slots a job keeps, and when it searches for those that it may forget. No I/O.
 
-By default, a job keeps its newest `KEPT_NAMES` names, and all that are younger than `REMEMBER_S`. Only a *sweep*, which
-lists the slots and reads a limited number of them, can tell which those are. So the job's record says when the next one
-can find something, and other runs of a name neither list nor read old slots.
+A *slot* is one occasion on which a job runs once, and has a record that says so. Either a schedule names the
+slot by its time, or the caller gives a name, such as that of a migration: that is a *named slot*. To *forget*
+a slot is to delete its record, after which it can run again.
+
+By default, a job keeps its newest `KEPT_NAMES` named slots, and all that are younger than `REMEMBER_S`. Only
+a *sweep*, which lists the slots and reads a limited number of them, can find out which those are. So the
+job's record says when the next sweep can find something, as `JobHistory.sweep`: (runs to wait, earliest
+time). Other runs of a named slot neither list nor read old slots.
 """
 
 import re
@@ -15,18 +20,23 @@ from zkcoord.recipes._jobs.slots import JobHistory, Slot
 
 
 class _DefaultSeconds(float):
-    """Can be told from the same number given by the caller, which keeps no name for longer."""
+    """
+    Distinguishes the default from the same number given by the caller, with which no named slot is kept
+    longer.
+    """
 
 
 #: Seconds until a slot is forgotten, unless the caller says otherwise.
 REMEMBER_S: float = _DefaultSeconds(30 * 86_400.0)
 
+#: By default, this many of a job's newest named slots are kept, however old they are.
 KEPT_NAMES = 1_000
 
-#: A sweep reads so many slots in one request, and deletes at most so many.
+#: A sweep reads this many slots in one request, and deletes at most this many.
 SWEEP_BATCH_SIZE = 250
 
-#: Least and most runs from one sweep to the next.
+#: The minimum and maximum number of runs from one sweep to the next, for a job that has `KEPT_NAMES` named
+#: slots.
 MIN_RUNS_BETWEEN_SWEEPS = 16
 _LATEST = SWEEP_BATCH_SIZE // 2
 
@@ -37,6 +47,7 @@ _OF_SCHEDULE = re.compile(r"\d{4}-(W\d\d|\d\d(-\d\d(T[\d:]+Z)?)?)")
 _LAST_YEAR_S = 270 * 86_400.0
 
 _MONTH = "jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(tember)?|oct(ober)?|(nov|dec)(ember)?"
+#: A quarter, a week of the year, or the name of a month.
 _SEASON = rf"(?<![a-z])(q[1-4]|(w|week)[\W_]?\d\d?|{_MONTH})(?![a-z\d])"
 
 #: Such as "12-01", "W07", "Q1", "Jan 15" and "invoices-may".
@@ -49,7 +60,13 @@ def has_form_of_schedule(name: str) -> bool:
 
 
 def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHistory) -> bool:
-    """Return whether a record of the job that runs `slot` is that of a name. Records of 1.5.4 do not say so."""
+    """
+    Return whether the record with `name` and `fields` is that of a named slot. `slot` is what the job runs
+    now.
+
+    Records of 1.5.4 have no field that says so. A record without it belongs to a schedule only if the job has
+    a schedule, and the name has such a form.
+    """
     return bool(fields.get("named")) or not (
         (slot.schedule or history.schedule) and has_form_of_schedule(name)
     )
@@ -57,43 +74,62 @@ def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHis
 
 def is_sweep_due(history: JobHistory, now: float) -> bool:
     """Return whether a sweep may find enough to delete."""
-    runs, at = history.sweep or (0, 0.0)
-    return runs <= 0 and not now < at <= now + 2 * REMEMBER_S  # A wrong clock must not end all sweeps.
+    runs_left, earliest_at = history.sweep or (0, 0.0)
+    return (
+        runs_left <= 0 and not now < earliest_at <= now + 2 * REMEMBER_S
+    )  # A wrong clock must not end all sweeps.
 
 
 def sweep_after_run(sweep: tuple[int, float] | None) -> tuple[int, float] | None:
-    """Return `JobHistory.sweep` after one more run."""
+    """Return `JobHistory.sweep` after one more run: one run less to wait, and the same earliest time."""
     return sweep and (max(0, sweep[0] - 1), sweep[1])
 
 
 def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[list[str], tuple[int, float]]:
     """
-    Return the names that may be forgotten, and `JobHistory.sweep` after that.
+    Return the paths of the named slots that may be forgotten, and the next sweep as (runs to wait, earliest
+    time).
 
-    `changed` has the times of some or all of the job's `count` names. If enough of these are newer than a name, it is
-    not among the newest of all.
+    `changed` has the time of the last change, by path, of some or all of the job's `count` named slots. If
+    `KEPT_NAMES` of these are newer than a slot, that slot is not among the newest of all.
     """
     times = sorted(changed.values())
-    limit = min(times[-KEPT_NAMES], now - REMEMBER_S) if len(times) > KEPT_NAMES else 0.0
-    old = [path for path, at in changed.items() if at < limit]
-    surplus = count - len(old) - KEPT_NAMES
-    left = times[len(old) :]
-    runs = max(0, -surplus) + min(_LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS))
-    return old, (runs, left[:MIN_RUNS_BETWEEN_SWEEPS][-1] + REMEMBER_S if left else 0.0)
+    cutoff = min(times[-KEPT_NAMES], now - REMEMBER_S) if len(times) > KEPT_NAMES else 0.0
+    old_paths = [path for path, changed_at in changed.items() if changed_at < cutoff]
+    surplus = count - len(old_paths) - KEPT_NAMES
+    kept_times = times[len(old_paths) :]
+    # Wait until the job can have more slots than it keeps, and until enough of the oldest have expired.
+    runs_to_wait = max(0, -surplus) + min(
+        _LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS)
+    )
+    return old_paths, (
+        runs_to_wait,
+        kept_times[:MIN_RUNS_BETWEEN_SWEEPS][-1] + REMEMBER_S if kept_times else 0.0,
+    )
 
 
 def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:
-    """Return whether a name is a date without a year, which has come round again since its slot has ended."""
+    """
+    Return whether a slot's name is a date without a year, which has come round again since the time `ended`.
+    """
     if slot.schedule is not None or slot.asked < ended + _LAST_YEAR_S:
         return False
     if _YEARLESS.fullmatch(slot.name):
         return True
     # "07" or "may-report" can be a migration. It is a date if the job's other names are, too.
-    others = [*{run.slot: run.asked for run in history.runs if run.slot != slot.name}.items()][-3:]
-    return len(others) > 1 and all(_may_be_date(*one) for one in [(slot.name, slot.asked), *others])
+    recent_slots = [*{run.slot: run.asked for run in history.runs if run.slot != slot.name}.items()][-3:]
+    return len(recent_slots) > 1 and all(
+        _may_be_date(*name_and_time) for name_and_time in [(slot.name, slot.asked), *recent_slots]
+    )
 
 
 def _may_be_date(name: str, moment: float) -> bool:
+    """
+    Return whether `name` has no year, and may be the date of `moment`.
+
+    That is so if its digits are the month, week or day of that time, give or take a day, or if it names any
+    month, week or quarter.
+    """
     if re.search(r"20\d\d", name):
         return False
     days = [datetime.fromtimestamp(moment + day * 86_400, UTC) for day in (-1, 0, 1)]

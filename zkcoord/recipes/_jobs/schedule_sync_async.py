@@ -1,17 +1,23 @@
 """
-Makes a timer's schedule that of its job, or stands by while other hosts have another. `disputes` has the rules.
+Makes a timer's schedule the stored schedule of its job, or stands by while other hosts have another.
 
-During a dispute, each host makes a read and a write for the job every 1 to 25 s. A run that was due before a change
-happens only within ``catch_up``, and in three cases.
+A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A job stores one schedule, and only timers with that
+schedule run it. When a timer with another schedule appears, as in a deployment, it opens a *dispute*, which
+is a record below the job. The hosts with the stored schedule then write *heartbeats* to that record, and the
+other timers may replace the schedule once the heartbeats stop. `disputes` has the rules. A *slot* is the run
+that belongs to one planned time, and its `asked` is that time.
 
-First, the newest time of the new schedule is caught up if it was missed, and the former schedule planned it too.
-``zkcoord reschedule`` catches nothing up.
+During a dispute, each host makes a read and a write for the job every 1 to 25 s. A run that was due before a
+change happens only within ``catch_up``, and in three cases.
 
-Second, the current run of the former schedule is retried if it has failed or died and has attempts left. ``zkcoord
-cron`` does this only if all lines of the job have the same command.
+First, the newest time of the new schedule is caught up if it was missed, and the former schedule planned it
+too. ``zkcoord reschedule`` catches nothing up.
 
-Third, a run that this timer left to other hosts is caught up when it takes over, if they had already stopped or the
-period would otherwise have no run.
+Second, the current run of the former schedule is retried if it has failed or died and has attempts left.
+``zkcoord cron`` does this only if all lines of the job have the same command.
+
+Third, a run that this timer left to other hosts is caught up when it takes over, if they had already stopped
+or the period would otherwise have no run.
 """
 
 from collections.abc import Callable
@@ -29,26 +35,30 @@ from zkcoord.recipes._jobs.slots import RECIPE, JobHistory, Slot, has_schedule_o
 from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record
 
-#: Most seconds until a timer tries again to replace the schedule of a job that is running.
+#: The maximum time in seconds until a timer tries again to replace the schedule of a job that is running.
 _BUSY_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
-    """The result of a poll."""
+    """What a timer has found, and changed, when it read the stored schedule of a job."""
 
     has_own_schedule: bool  # whether the job has this timer's schedule
     history: JobHistory
     next_poll_s: float | None = None  # the seconds until the next poll; None = no poll is needed
-    former_schedule: ConflictingSchedule | None = (
-        None  # what this timer saw of the former schedule, if the job has just got its own
-    )
+    # What this timer saw of the former schedule, if the job has just got this timer's schedule.
+    former_schedule: ConflictingSchedule | None = None
     unfinished_slot: Slot | None = None  # a slot of the former schedule that may need a retry
-    replaced_history: JobHistory | None = None  # the job before the change, if this timer has made that
+    replaced_history: JobHistory | None = None  # the history before the change, if this timer made it
 
 
 class AsyncScheduleSync:
-    """One timer's part in the schedule of one job. Only one `poll` runs at a time."""
+    """
+    Keeps one timer's schedule for one job in step with the stored schedule. Only one `poll` runs at a time.
+
+    `schedule` is the text of the timer's schedule, and `table` has its planned times. `warn` is called with a
+    log event's name, its text and its fields.
+    """
 
     def __init__(self, job: AsyncJob, schedule: str, table: Timetable, warn: Callable[..., None]) -> None:
         self._job = job
@@ -56,102 +66,149 @@ class AsyncScheduleSync:
         self._table = table
         self._warn = warn
         self._record = Record(f"{job.path}/{disputes.RECORD_NAME}", RECIPE)
-        self._is_starting = True
+        self._is_starting = True  # True until a poll has compared the two schedules
         self._rival: ConflictingSchedule | None = None  # It is set while the job has another schedule.
-        self._warned_of: str | None = None
-        self._slots: tuple[Slot, Slot] | None = None
+        self._warned_of: str | None = None  # the stored schedule that this timer has warned of
+        self._slots: tuple[Slot, Slot] | None = None  # the cache of `_slots_around`
 
     async def poll(self, known_since: float) -> PollResult:
-        """Read the job's schedule, and act on it. A new job gets the first planned time after `known_since`."""
+        """
+        Read the job's schedule, and act on it.
+
+        If it is this timer's schedule, send a heartbeat during a dispute. Otherwise replace it if its hosts
+        are gone, or else record this timer's schedule in the dispute. A new job gets this timer's schedule,
+        and its first run is the first planned time after `known_since`.
+        """
         job = self._job
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         paths = [job.path, self._record.path, f"{job.path}/{pauses.RECORD_NAME}"]
-        record, found, paused = await job.store.read(paths, deadline, is_fresh=True)
-        history = history_of(Record(job.path, RECIPE).decode(record.data) if record else None)
+        job_record, dispute_record, pauses_record = await job.store.read(paths, deadline, is_fresh=True)
+        history = history_of(Record(job.path, RECIPE).decode(job_record.data) if job_record else None)
         if history.plan is None:
             history = await job.register_schedule(self._slots_around(known_since)[0], timeout=deadline)
-        dispute = dispute_of(self._record.decode(found.data) if found else None)
+        dispute = dispute_of(self._record.decode(dispute_record.data) if dispute_record else None)
         now = clock.wall()
-        last, upcoming = self._slots_around(now)
-        own = schedule_text(last.schedule, last.plan)
-        stored = schedule_text(history.schedule, history.plan)
-        gap_s = upcoming.asked - last.asked
+        last_slot, next_slot = self._slots_around(now)
+        own_schedule = schedule_text(last_slot.schedule, last_slot.plan)
+        stored_schedule = schedule_text(history.schedule, history.plan)
+        gap_s = next_slot.asked - last_slot.asked
 
-        if has_schedule_of(last, history):
-            again_s = await self._send_heartbeat(found, dispute, stored, gap_s, deadline)
-            return self._own(history, again_s)
+        if has_schedule_of(last_slot, history):
+            next_poll_s = await self._send_heartbeat(
+                dispute_record, dispute, stored_schedule, gap_s, deadline
+            )
+            return self._own(history, next_poll_s)
 
-        rival = self._rival or ConflictingSchedule(is_starting=self._is_starting)
-        self._rival = rival
+        conflict = self._rival or ConflictingSchedule(is_starting=self._is_starting)
+        self._rival = conflict
         self._is_starting = False
-        expected = pauses.pauses_of(self._record.decode(paused.data) if paused else None).next_run_times(
-            history
-        )
-        if rival.may_replace(own, stored, dispute, expected, now):
+        expected = pauses.pauses_of(
+            self._record.decode(pauses_record.data) if pauses_record else None
+        ).next_run_times(history)
+        if conflict.may_replace(own_schedule, stored_schedule, dispute, expected, now):
+            # The two schedules change roles in the dispute: the stored schedule becomes the conflicting one.
             next_at = max(now, expected[0] if expected else 0.0)
             stored_gap_s = history.plan.next_at - history.plan.asked if history.plan else gap_s
-            dispute = replace(dispute.with_conflicting_schedule(stored, next_at, stored_gap_s), rival=stored)
-            dispute = dispute.with_heartbeat(own, gap_s, now)
-            standing = await self._replace(found, dispute, last, upcoming, deadline)
-            return standing or PollResult(False, history, min(_BUSY_S, dispute.beat_s))
+            dispute = replace(
+                dispute.with_conflicting_schedule(stored_schedule, next_at, stored_gap_s),
+                rival=stored_schedule,
+            )
+            dispute = dispute.with_heartbeat(own_schedule, gap_s, now)
+            result = await self._replace(dispute_record, dispute, last_slot, next_slot, deadline)
+            return result or PollResult(False, history, min(_BUSY_S, dispute.beat_s))
 
-        if (noted := dispute.with_conflicting_schedule(own, upcoming.asked, gap_s)) != dispute:
-            # If a heartbeat overtakes this write, the next poll records the rival schedule.
-            await self._put(found, noted, deadline)
-        if self._warned_of != stored:
-            self._warned_of = stored
+        if (
+            updated_dispute := dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
+        ) != dispute:
+            # If a heartbeat overtakes this write, the next poll records the conflicting schedule.
+            await self._put(dispute_record, updated_dispute, deadline)
+        if self._warned_of != stored_schedule:
+            self._warned_of = stored_schedule
             self._warn(
                 "scheduler.schedule_disputed",
-                f"the job keeps the schedule {stored} of other hosts, but this host has {own}: it does not run the job"
-                " until those hosts are gone. Unless a deployment is under way, give all hosts the same schedule and"
-                " time zone",
-                schedule=stored,
-                own_schedule=own,
+                f"the job keeps the schedule {stored_schedule} of other hosts, but this host has"
+                f" {own_schedule}: it does not run the job until those hosts are gone. Unless a deployment is under"
+                " way, give all hosts the same schedule and time zone",
+                schedule=stored_schedule,
+                own_schedule=own_schedule,
             )
         return PollResult(
-            False, history, dispute.beat_s if dispute.holder == stored else heartbeat_interval_s(gap_s)
+            False,
+            history,
+            dispute.beat_s if dispute.holder == stored_schedule else heartbeat_interval_s(gap_s),
         )
 
     async def _send_heartbeat(
-        self, found: StoredRecord | None, dispute: Dispute, stored: str, gap_s: float, deadline: Deadline
+        self,
+        dispute_record: StoredRecord | None,
+        dispute: Dispute,
+        stored_schedule: str,
+        gap_s: float,
+        deadline: Deadline,
     ) -> float | None:
-        """Return the seconds until the next heartbeat; None if there is no dispute, or it has ended now."""
-        if found is None:
+        """
+        Write a heartbeat to the dispute, and return the seconds until the next heartbeat.
+
+        Return None if there is no dispute, or if it has expired, in which case its record is deleted. `gap_s`
+        is the time between two runs.
+        """
+        if dispute_record is None:
             return None
         if dispute.is_expired(clock.wall()):
-            await self._job.store.delete(self._record.path, found, deadline)
+            await self._job.store.delete(self._record.path, dispute_record, deadline)
             return None
-        dispute = dispute.with_heartbeat(stored, gap_s, clock.wall())
-        await self._put(found, dispute, deadline)  # A rare conflict costs one of several heartbeats.
+        dispute = dispute.with_heartbeat(stored_schedule, gap_s, clock.wall())
+        await self._put(dispute_record, dispute, deadline)  # A rare conflict costs one of several heartbeats.
         return dispute.beat_s
 
     async def _replace(
-        self, found: StoredRecord | None, dispute: Dispute, last: Slot, upcoming: Slot, deadline: Deadline
+        self,
+        dispute_record: StoredRecord | None,
+        dispute: Dispute,
+        last_slot: Slot,
+        next_slot: Slot,
+        deadline: Deadline,
     ) -> PollResult | None:
-        """Store this timer's schedule. Return None if the job is running, or the dispute has changed meanwhile."""
+        """
+        Store `dispute` and this timer's schedule under the job's lock, and return the result of the poll.
+
+        The two slots are those of this timer's last and next planned time. Return None if the job is running,
+        the lock is lost, or the dispute has changed meanwhile.
+        """
         try:
             async with self._job.lock(label="reschedule", timeout=0) as grant:
                 # The heartbeat comes first, so that no other timer finds the new schedule without one.
-                if not await self._put(found, dispute, deadline):
+                if not await self._put(dispute_record, dispute, deadline):
                     return None
-                before = await self._job.read_history(deadline)
-                earlier = None
-                if disputes.has_missed_shared_time(before, self._table, clock.wall()):
-                    earlier = planned_slot(self._schedule, planned_time_before(self._table, last.asked))
-                after, done = disputes.with_changed_schedule(before, last, upcoming, earlier)
-                await self._job.set_schedule(grant, after, done, deadline)
+                old_history = await self._job.read_history(deadline)
+                earlier_slot = None
+                if disputes.has_missed_shared_time(old_history, self._table, clock.wall()):
+                    earlier_slot = planned_slot(
+                        self._schedule, planned_time_before(self._table, last_slot.asked)
+                    )
+                new_history, done_slot_name = disputes.with_changed_schedule(
+                    old_history, last_slot, next_slot, earlier_slot
+                )
+                await self._job.set_schedule(grant, new_history, done_slot_name, deadline)
         except AcquireTimeoutError, GrantLostError:
             return None
-        run = disputes.unfinished_attempt(before, clock.wall())
-        slot = (
+        run = disputes.unfinished_attempt(old_history, clock.wall())
+        unfinished_slot = (
             None
             if run is None
-            else replace(last, name=run.slot, due=run.due, asked=run.asked, legacy_names=())
+            else replace(last_slot, name=run.slot, due=run.due, asked=run.asked, legacy_names=())
         )
-        return replace(self._own(after, dispute.beat_s), unfinished_slot=slot, replaced_history=before)
+        return replace(
+            self._own(new_history, dispute.beat_s),
+            unfinished_slot=unfinished_slot,
+            replaced_history=old_history,
+        )
 
-    def _own(self, history: JobHistory, again_s: float | None) -> PollResult:
-        """Return the standing of a timer whose schedule the job has, and log it if that is new."""
+    def _own(self, history: JobHistory, next_poll_s: float | None) -> PollResult:
+        """
+        Return the result of a poll after which the job has this timer's schedule. Warn if it had another
+        before.
+        """
         former, self._rival = self._rival, None
         if former is not None:
             next_at = datetime.fromtimestamp(history.next_at() or 0.0, UTC)
@@ -163,14 +220,18 @@ class AsyncScheduleSync:
             )
         self._is_starting = False
         self._warned_of = None
-        return PollResult(True, history, again_s, former)
+        return PollResult(True, history, next_poll_s, former)
 
-    async def _put(self, found: StoredRecord | None, dispute: Dispute, deadline: Deadline) -> bool:
+    async def _put(self, dispute_record: StoredRecord | None, dispute: Dispute, deadline: Deadline) -> bool:
+        """Store `dispute`. Return False, and store nothing, if its record has changed since it was read."""
         data = self._record.encode(**dispute.fields())
-        return await self._job.store.put(self._record.path, found, data, deadline)
+        return await self._job.store.put(self._record.path, dispute_record, data, deadline)
 
     def _slots_around(self, moment: float) -> tuple[Slot, Slot]:
-        """Return the slots of the last planned time and the next. They are kept, since they cost more than a poll."""
+        """
+        Return the slots of the last planned time and the next. They are cached, since they cost more than a
+        poll.
+        """
         if self._slots is None or not self._slots[0].asked <= moment < self._slots[1].asked:
             planned, following = self._table.planned_times_around(moment)
             self._slots = planned_slot(self._schedule, planned), planned_slot(self._schedule, following)

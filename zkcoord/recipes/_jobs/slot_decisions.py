@@ -1,5 +1,11 @@
-"""Decides what the holder of a job's lock does with a slot. No I/O: `Job.begin_attempt` reads before, and writes
-afterwards."""
+"""
+Decides what the holder of a job's lock does with a slot. No I/O: `Job.begin_attempt` reads before, and writes
+afterwards.
+
+A *slot* is one scheduled time or named run of a job, which one of several hosts should do. An *attempt* is
+one start of its work. A slot is *open* while it still needs an attempt. A *forced* slot gets one more attempt
+even if it has ended.
+"""
 
 from collections.abc import Iterable
 from typing import Any
@@ -13,14 +19,19 @@ def reason_not_to_begin(
     slot: Slot, fields: dict[str, Any], attempts: int | None, *, is_paused: bool, delayed: int | None
 ) -> SlotState | None:
     """
-    Return how a slot has ended, or ASKED if it has to wait; None if the holder may go on with it.
+    Return how a slot has ended, or ASKED if it has to wait; None if the holder may continue with it.
 
-    `fields` are those of the slot's record. `delayed` is as for `Job.begin_attempt`.
+    Args:
+        slot, fields: the slot, and the fields of its record.
+        attempts: give up after this many attempts; None = never.
+        is_paused: whether a pause of the job stops the slot.
+        delayed: the number of the last failed attempt whose retry delay the caller has waited for. If another
+            attempt has failed since, the slot has to wait. None = the caller has no retry delay.
     """
     if slot.is_forced:
         return SlotState.ASKED if is_paused else None
-    if ended := rules.final_state_of(fields, attempts):
-        return ended
+    if final_state := rules.final_state_of(fields, attempts):
+        return final_state
     has_failed_meanwhile = needs_delay(fields) and delayed not in (None, rules.state_of(fields)[1])
     return SlotState.ASKED if is_paused or has_failed_meanwhile else None
 
@@ -35,13 +46,18 @@ def decide_attempt(
     can_be_overtaken: bool,
 ) -> tuple[SlotState, int]:
     """
-    Return what to record for an open slot, RUNNING, SKIPPED or DIED, and the number of the attempt.
+    Return what to record for an open slot, and the number of the attempt.
+
+    RUNNING means that an attempt begins, and SKIPPED that a later slot runs instead. DIED means that the host
+    of the last allowed attempt has died.
 
     Args:
-        slot, fields, history: the slot, the fields of its record, and the job's history.
-        attempts: give up after this many; None = never.
-        waiters: the owners in the lock's queue, if the slot is to give way to a later one among them.
-        can_be_overtaken: whether the slot is to give way to a later one that has had the lock before it.
+        slot, fields, history: the slot, the fields of its record, and the job's last attempts.
+        attempts: give up after this many attempts; None = never.
+        waiters: the owner names in the lock's queue, which show the slots that hosts wait for. The slot is
+            skipped if a later slot is among them.
+        can_be_overtaken: whether the slot is skipped if it has waited for a long run, and a later slot has
+            had the lock before it.
     """
     number = rules.next_attempt(fields, None if slot.is_forced else attempts)
     if can_be_overtaken and rules.is_overtaken(slot, fields, history):

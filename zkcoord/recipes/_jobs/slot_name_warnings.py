@@ -1,9 +1,16 @@
-"""Recognizes the name of a slot that was probably meant as a schedule."""
+"""
+Recognizes the name of a slot that was probably meant as a schedule, or should have been expanded.
+
+The user gives a job one text as its *slot*. A text that is no valid schedule counts as a *name*, and the job
+then runs only once, ever. So a *suspect* name, such as "every night" or "$DATE", gets a warning, and is
+refused if it is surely a mistake.
+"""
 
 import difflib
 import re
 
-#: What a shell, a template or strftime would have removed, and the stump that an empty variable leaves.
+#: Syntax that a shell, a template or strftime would have removed, and the dangling end that an empty variable
+#: leaves.
 _UNEXPANDED = r"""[$`\\{}\x00-\x1f]|%[-(]?[a-zA-Z]|^[\s'"“‘<]|[\s'"”’_=/:+-]$"""
 
 #: Wildcards, macros, and a row of fields, in which a shell may have put names of files.
@@ -11,9 +18,11 @@ _CRON = r"[*?]|^@|tz=|^(\d\d?([,/-]\d+)*\s+){2}(\S+\s+){2}\S"
 
 _UNIT = r"(sec(ond)?|min(ute)?|hour|hr|day|night|week|month|quarter|year)s?"
 
-#: Numbers that do not tell one run from the next: lengths of time, and times of day.
+#: Numbers that do not distinguish one run from the next: lengths of time, and times of day.
 _TIMES = rf"\b(p?(t?\d{{1,3}}(\.\d+)?\W?[smhdwy])+|\d+\W?{_UNIT}|\d\d?(:\d\d)+|\d\d? ?[ap]m|at \d\d?(?!:))\b"
+#: Words that speak of time, such as "every", "night" or "hourly".
 _WORDS = rf"\b(every\w*|(?!second\b){_UNIT}|\w*(day|night)s?|week\w+|\w*({_UNIT}|dai|annual)ly)\b"
+#: Words for periods, whose misspellings are suspect.
 _PERIODS = ("minute", "hour", "hourly", "day", "daily", "week", "weekly", "month", "monthly")
 
 # A name is refused only for the following. It may come from data, as "@acme/api@1.4", "Outer$Inner" or "payday" do.
@@ -33,6 +42,7 @@ _SURELY_FIELDS = (
     rf"|^(?=(.*[ :-])?[*?]([ /:-]|$))([\d*?,./:~ -]|{_DAY})+$"
 )
 
+#: Words that can only speak of time.
 _SURE_WORDS = (
     r"\b((every)?(minute|hour|day|night|week|month|quarter|year)s?|midnight|week(day|end)s?|workdays?"
     rf"|(mon|tues|wednes|thurs|fri|satur|sun)days?|{_DAY}|(bi|half|semi|fort)?({_UNIT}|dai|annual)ly)\b"
@@ -40,7 +50,7 @@ _SURE_WORDS = (
 
 _ADVERBS = [word for word in _PERIODS if word.endswith("ly")]
 
-#: Words that may stand beside those, and a time zone.
+#: Words that may accompany the words of time, and a time zone.
 _FILLERS = (
     rf"\b(a|and|at|each|every|on|once|per|twice|utc|{_UNIT})\b"
     r"|\b(africa|america|asia|atlantic|australia|etc|europe|pacific)/[a-z/ -]+$"
@@ -51,25 +61,37 @@ _HEXADECIMAL = r"[0-9a-f]{6,}|(\w\w:){3,}\w\w"
 
 
 def name_warning(name: str) -> str | None:
-    """A name is in doubt if it has syntax, or speaks of time without a number that could change from run to run."""
+    """
+    Return why a name is suspect, as a phrase that can follow the name in a message; None if it is not
+    suspect.
+
+    A name is suspect if it has the syntax of a shell or of cron, or speaks of time without a number that
+    could change from run to run.
+    """
     if re.search(_UNEXPANDED, name):
         return "looks as if it should have been expanded or unquoted"
     text = name.lower().replace("_", " ")
-    rest, times = re.subn(_TIMES, "", text)
-    is_of_time = times or re.search(_WORDS, rest) or difflib.get_close_matches(text, _PERIODS, cutoff=0.75)
-    if re.search(_CRON, name.lower()) or (is_of_time and not re.search(r"\d", rest)):
+    without_times, time_count = re.subn(_TIMES, "", text)
+    speaks_of_time = (
+        time_count
+        or re.search(_WORDS, without_times)
+        or difflib.get_close_matches(text, _PERIODS, cutoff=0.75)
+    )
+    if re.search(_CRON, name.lower()) or (speaks_of_time and not re.search(r"\d", without_times)):
         return "looks like a schedule, but zkcoord cannot parse it"
     return None
 
 
 def is_surely_not_a_name(doubted: str) -> bool:
-    """Return whether a name in doubt has the syntax of a shell or of a scheduler, or speaks of nothing but time."""
+    """
+    Return whether a suspect name has the syntax of a shell or of a scheduler, or speaks of nothing but time.
+    """
     text = " ".join(doubted.lower().split()).strip("'\"“”‘’")
     text = re.sub(r"^(cron_)?tz=\S* ", "", text).replace("_", " ")
     if re.search(_SURELY_UNEXPANDED, doubted) or re.search(_SURELY_FIELDS, text):
         return True
     if re.fullmatch(r"@?[a-z]+ly", text) and difflib.get_close_matches(text, _ADVERBS, cutoff=0.8):
         return True
-    rest, count = re.subn(rf"{_TIMES}|\bevery {_UNIT}\b|{_SURE_WORDS}", "", text)
-    is_only_of_time = count > 0 and not re.search(r"\w", re.sub(_FILLERS, "", rest))
-    return is_only_of_time and not re.fullmatch(_HEXADECIMAL, text)
+    without_times, count = re.subn(rf"{_TIMES}|\bevery {_UNIT}\b|{_SURE_WORDS}", "", text)
+    speaks_only_of_time = count > 0 and not re.search(r"\w", re.sub(_FILLERS, "", without_times))
+    return speaks_only_of_time and not re.fullmatch(_HEXADECIMAL, text)

@@ -1,10 +1,15 @@
 """
-The timer under `Scheduler` and ``zkcoord cron``: starts the loop of each job at its planned times.
+The timer under `Scheduler` and ``zkcoord cron``: starts each job at the planned times of its schedule.
 
-Every host has one, and none leads: the loop decides which host does the work. One task, the ticker, sleeps until the
-next planned time of any job. It starts a worker for each run (`entries`), and for each poll of a job's schedule
-(`schedule_sync`), at the pace that `pacing` allows. Only the ticker changes the state of the jobs; workers post their
-results to it.
+Every host has a timer, and none leads: the job's lock and records decide which host does the work. A *slot*
+belongs to one planned time, and a *run* here is this host's part in a slot, in which it waits, works or
+retries. A *poll* reads the job's stored schedule, and may replace it with this timer's. The timer runs a job
+only while the two agree. To *catch up* is to run a slot whose time was missed. A run is *hung* if its
+function is still running well after ``max_hold``, and cannot be stopped.
+
+One task or thread, the *ticker*, sleeps until the next planned time of any job. It starts a *worker* task or
+thread for each run (`timer_jobs`) and each poll (`schedule_sync`), a few at a time (`pacing`). Only the
+ticker changes the state of the jobs. Workers post their results to it.
 """
 
 import heapq
@@ -36,14 +41,16 @@ from zkcoord.recipes._jobs.timer_jobs_async import (
     is_outage,
 )
 
-#: Longest sleep in seconds. A sleep neither counts a suspend nor notices a step of the time of day.
+#: The ticker's longest sleep in seconds. A sleep neither counts a suspend nor notices that the wall clock is
+#: set.
 LOOK_S = 5.0
 
-#: Seconds between two looks of `stop` at the jobs, and for how long it waits for those that are not working.
+#: Seconds between two checks by `stop` of whether the jobs have ended.
 STOP_LOOK_S = 0.02
+#: Seconds for which `stop` waits for the workers that are not doing a job's work.
 LEAVE_S = 1.0
 
-#: A job with so many hung calls is not run on this host until one of them returns.
+#: A job with this many hung calls is not run on this host until one of them returns.
 MOST_HUNG = 5
 
 _STALLED = (
@@ -59,23 +66,22 @@ class _AsyncJobState:
         self.keeper = AsyncScheduleSync(entry.job, entry.schedule, entry.timetable, entry.warn)
         self.is_known = False  # whether its first poll has ended
         self.may_run = False  # whether the job had this timer's schedule at the last poll
-        self.is_in_outage = False
-        self.due: PendingRun | None = None  # the newest planned time that waits
-        self.retry: PendingRun | None = None  # an unfinished slot, which comes before `due`
-        self.left_to_others: PendingRun | None = (
-            None  # the last planned time at which the job had another schedule
-        )
-        self.run: AsyncSlotParticipation | None = None
-        self.hung: list[AsyncSlotParticipation] = []
-        self.poller: Any = None
-        self.poll_at = math.inf
+        self.is_in_outage = False  # whether the last poll failed because the store was unavailable
+        self.due: PendingRun | None = None  # the newest slot that waits for its run
+        self.retry: PendingRun | None = None  # an unfinished slot, which runs first
+        # The last slot that this timer did not run, because the job had the schedule of other hosts.
+        self.left_to_others: PendingRun | None = None
+        self.run: AsyncSlotParticipation | None = None  # the current run
+        self.hung: list[AsyncSlotParticipation] = []  # hung runs that the job has gone on without
+        self.poller: Any = None  # the worker of the current poll, if there is one
+        self.poll_at = math.inf  # when the next poll is due, by the monotonic clock
         # These say since when the limit on concurrent starts has delayed a run and a poll; None = not delayed.
         self.run_queued_at: float | None = None
         self.poll_queued_at: float | None = None
 
 
 class _AsyncPendingStart:
-    """A run or a poll of a job, for the `StartThrottle`."""
+    """A run or a poll of a job that is to get a worker. The `StartThrottle` queues these objects."""
 
     def __init__(self, state: _AsyncJobState, *, is_poll: bool) -> None:
         self.state = state
@@ -83,25 +89,29 @@ class _AsyncPendingStart:
 
 
 class AsyncJobTimer:
-    """Runs from `start` until `stop`, once."""
+    """
+    Runs the jobs in `entries` at their planned times, from `start` until `stop`. It cannot be started again.
+    """
 
     def __init__(self, entries: list[AsyncTimerJob]) -> None:
-        self._states = [_AsyncJobState(entry) for entry in entries]
+        self._states = [_AsyncJobState(timer_job) for timer_job in entries]
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
-        self._inbox: deque[Callable[[], None]] = deque()
+        self._inbox: deque[Callable[[], None]] = deque()  # calls that workers have posted to the ticker
         self._pace: StartThrottle[_AsyncPendingStart] = StartThrottle()
         self._polls: list[tuple[float, int, _AsyncJobState]] = []  # a heap, by `poll_at`
-        self._poll_numbers = count()
-        self._next_hung_at = math.inf
-        self._no_threads_until = -math.inf
+        self._poll_numbers = count()  # breaks ties in that heap
+        self._next_hung_at = math.inf  # the earliest time at which a run may count as hung
+        self._no_threads_until = -math.inf  # no worker is started until then, after a start has failed
         self._began = clock.wall()
         self._ticker: Any = None
-        #: Set when the user's ``stop(timeout=…)`` has given up. A wait without a limit then names its jobs, once.
+        #: Set when the user's ``stop(timeout=…)`` has given up. A later `stop` without a timeout then warns
+        #: of the jobs that it waits for, once.
         self.is_overdue = False
         self._has_warned = False
 
     def start(self) -> None:
+        """Import what the jobs' stores need, and start the ticker."""
         clients = [state.entry.job.client for state in self._states]
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
@@ -121,33 +131,39 @@ class AsyncJobTimer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a job is working or recording its end, other than the one that asks."""
+        """Whether a job is working or recording its end. The job from which this is called does not count."""
         return bool(self._busy_runs())
 
     def _busy_runs(self) -> list[AsyncSlotParticipation]:
         return [run for run in self._runs() if run.is_busy and run.worker not in self._callers()]
 
     async def stop(self, timeout: float | None = None) -> bool:
-        """Begin no more work, and wait for that which has begun and is not hung. Return whether all has ended."""
-        until = clock.deadline_in(timeout)
+        """
+        Begin no more work, and wait up to `timeout` seconds for the work that has begun and is not hung.
+
+        Return whether all work has ended, so False after the timeout or if a call hangs.
+        """
+        deadline = clock.deadline_in(timeout)
         self.request_stop()
         if ASYNC:
             self.cancel(is_work_spared=True)
         while self.is_busy:
-            if clock.now() >= until:
+            if clock.now() >= deadline:
                 return False
             if timeout is None and self.is_overdue and not self._has_warned:
                 self._warn_overdue()
             await OneShotEvent().wait_until(clock.now() + STOP_LOOK_S)
         if ASYNC:
             self.cancel()
-        # The others are leaving their queues. One that waits for a silent server is left behind; it begins no work.
-        until = min(until, clock.now() + LEAVE_S)
-        while self._others() and clock.now() < until:
+        # The other workers are leaving the queues of their locks. A worker that waits for a silent server is
+        # left behind; it begins no work.
+        deadline = min(deadline, clock.now() + LEAVE_S)
+        while self._others() and clock.now() < deadline:
             await OneShotEvent().wait_until(clock.now() + STOP_LOOK_S / 10)
         return not any(run.is_hung and run.worker not in self._callers() for run in self._runs())
 
     def _warn_overdue(self) -> None:
+        """Warn of each run that `stop` now waits for without a timeout."""
         self._has_warned = True
         for run in self._busy_runs():
             name = run.pending_run.slot.name
@@ -160,33 +176,47 @@ class AsyncJobTimer:
     if ASYNC:
 
         def cancel(self, *, is_work_spared: bool = False) -> None:
-            """Cancel the tasks of the jobs."""
-            runs = [run.worker for run in self._runs() if not (is_work_spared and run.is_busy)]
-            for worker in (*runs, *(state.poller for state in self._states)):
+            """
+            Cancel the tasks of the runs and polls. With `is_work_spared`, runs that are working or recording
+            go on.
+            """
+            run_workers = [run.worker for run in self._runs() if not (is_work_spared and run.is_busy)]
+            for worker in (*run_workers, *(state.poller for state in self._states)):
                 if worker not in (None, current()):
                     end_task(worker, "its scheduler was stopped")
 
     def _callers(self) -> list[Any]:
         """Return the workers that the caller cannot wait for: itself and, in a hook, the worker of its job."""
-        waiting = hook_caller.get()
-        return [current()] if waiting is None else [current(), waiting]
+        hook_worker = hook_caller.get()
+        return [current()] if hook_worker is None else [current(), hook_worker]
 
     def _runs(self) -> list[AsyncSlotParticipation]:
+        """Return the current and the hung runs of all jobs."""
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
     def _others(self) -> list[Any]:
+        """
+        Return the ticker and the workers that are still alive, without those that the caller cannot wait for.
+        """
         pollers = (state.poller for state in self._states)
         workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
         if ASYNC:
-            return [one for one in workers if one not in (None, *self._callers()) and not one.done()]
+            return [
+                worker for worker in workers if worker not in (None, *self._callers()) and not worker.done()
+            ]
         else:
-            return [one for one in workers if one not in (None, *self._callers()) and one.is_alive()]
+            return [
+                worker for worker in workers if worker not in (None, *self._callers()) and worker.is_alive()
+            ]
 
     # --- the workers
 
     @staticmethod
     def _name_worker(name: str) -> None:
-        """Name the caller. Operators see that name in dumps and among the members of each lock that it takes."""
+        """
+        Name the running task. Operators see that name in dumps, and in the queue of each lock that it
+        acquires.
+        """
         worker: Any = current()
         if ASYNC:
             worker.set_name(name)
@@ -194,11 +224,12 @@ class AsyncJobTimer:
             worker.name = name
 
     def _post(self, action: Callable[..., None], *arguments: object) -> None:
-        """Have the ticker call a method."""
+        """Have the ticker call `action` with the `arguments`. Safe from any worker."""
         self._inbox.append(partial(action, *arguments))
         self._wakeup.set()
 
     async def _take_part(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
+        """The worker of a run: run the slot, and notify the ticker of the end."""
         self._name_worker(f"zkcoord-job {run.timer_job.job.path}")
         try:
             await run.run_slot()
@@ -206,19 +237,21 @@ class AsyncJobTimer:
             self._post(self._on_run_ended, start, run)
 
     async def _poll(self, start: _AsyncPendingStart) -> None:
+        """The worker of a poll: read the job's schedule, and post the result or the error to the ticker."""
         state = start.state
         self._name_worker(f"zkcoord-schedule {state.entry.job.path}")
         try:
-            standing = await state.keeper.poll(clock.wall() if state.is_known else self._began)
+            result = await state.keeper.poll(clock.wall() if state.is_known else self._began)
         except Exception as error:
             signals.forward_to_main_greenlet(error)
             self._post(self._on_poll_failed, start, error)
         else:
-            self._post(self._on_polled, start, standing)
+            self._post(self._on_polled, start, result)
 
     # --- the ticker
 
     async def _tick(self, agenda: Agenda) -> None:
+        """The ticker: work until the timer stops. If an error ends the ticker, log it for each job."""
         self._name_worker("zkcoord-scheduler")
         try:
             await self._tick_until_stopped(agenda)
@@ -228,6 +261,9 @@ class AsyncJobTimer:
                 state.entry.log_error("scheduler.not_scheduled", "is no longer scheduled on this host", error)
 
     async def _tick_until_stopped(self, agenda: Agenda) -> None:
+        """
+        Poll each job. Then, until the timer stops, handle the workers' results, start what is due, and sleep.
+        """
         for state in self._states:
             self._queue_poll(state)
         while True:
@@ -249,6 +285,10 @@ class AsyncJobTimer:
                 await wakeup.wait_until(self._next_tick_at(agenda))
 
     def _next_tick_at(self, agenda: Agenda) -> float:
+        """
+        Return the monotonic time at which the ticker must wake: for a planned time, a poll, a hung run or a
+        queued start.
+        """
         return min(
             clock.now() + min(LOOK_S, agenda.next_at - clock.wall()),
             self._polls[0][0] if self._polls else math.inf,
@@ -257,7 +297,10 @@ class AsyncJobTimer:
         )
 
     def _begin(self, start: _AsyncPendingStart) -> None:
-        """Give a run or a poll its worker."""
+        """
+        Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all
+        starts.
+        """
         state = start.state
         try:
             self._begin_poll(start) if start.is_poll else self._begin_run(start)
@@ -270,24 +313,35 @@ class AsyncJobTimer:
     # --- runs
 
     def _queue_due_runs(self, agenda: Agenda) -> None:
+        """
+        Queue a run for each job whose planned time has come, and warn of the times that have passed
+        unnoticed.
+        """
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
-        for number, expected, planned, following in agenda.due(clock.wall()):
-            state = self._states[number]
+        for job_index, expected, planned, following in agenda.due(clock.wall()):
+            state = self._states[job_index]
             state.entry.warn_times_left_out(state.entry.timetable, expected, planned, _STALLED)
             schedule = state.entry.schedule
             if schedule not in slots:
                 slots[schedule] = planned_slot(schedule, planned)
             self._on_due(state, PendingRun(slots[schedule], following, clock.now()))
 
-    def _on_due(self, state: _AsyncJobState, due: PendingRun) -> None:
-        if state.due is not None and state.due.slot.name != due.slot.name:
+    def _on_due(self, state: _AsyncJobState, pending_run: PendingRun) -> None:
+        """
+        Make `pending_run` the job's next run, in place of an older slot that still waits, and queue it.
+
+        If the job had another schedule at the last poll, or has not been polled yet, queue a poll instead.
+        """
+        if state.due is not None and state.due.slot.name != pending_run.slot.name:
             state.entry.warn_skipped(state.due.slot, self._obstacle(state))
         elif state.run is not None and state.run.is_working:
-            name = due.slot.name
-            why = self._obstacle(state)
-            state.entry.warn("scheduler.run_delayed", f"{name} has to wait: {why}", slot=name, reason=why)
-        state.due = due
+            name = pending_run.slot.name
+            reason = self._obstacle(state)
+            state.entry.warn(
+                "scheduler.run_delayed", f"{name} has to wait: {reason}", slot=name, reason=reason
+            )
+        state.due = pending_run
         if state.may_run:
             self._queue_run(state)
         else:
@@ -306,21 +360,30 @@ class AsyncJobTimer:
         return "more jobs are due than this host can start"
 
     def _queue_run(self, state: _AsyncJobState) -> None:
+        """
+        Queue the start of a run, if the job may run, has a slot that waits, and has no current or queued run.
+        """
         if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
             state.run_queued_at = clock.now()
             self._pace.add(_AsyncPendingStart(state, is_poll=False), is_poll=False)
 
     def _begin_run(self, start: _AsyncPendingStart) -> None:
+        """
+        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot
+        instead.
+
+        Raises `RuntimeError` if the worker cannot be started. The slot then still waits.
+        """
         state = start.state
-        due = state.retry or state.due
-        if due is None or not state.may_run:  # A poll has found another schedule meanwhile.
+        pending_run = state.retry or state.due
+        if pending_run is None or not state.may_run:  # A poll has found another schedule meanwhile.
             state.run_queued_at = None
             self._pace.mark_replied(start, clock.now())
             return
-        due.add_queue_delay(state.run_queued_at, clock.now())
+        pending_run.add_queue_delay(state.run_queued_at, clock.now())
         if len(state.hung) < MOST_HUNG:
             run = AsyncSlotParticipation(
-                state.entry, due, self._stopped, partial(self._post, self._on_progress, start)
+                state.entry, pending_run, self._stopped, partial(self._post, self._on_progress, start)
             )
             state.run = run  # Set this before the worker starts, so that `request_stop` finds the run.
             try:
@@ -329,13 +392,13 @@ class AsyncJobTimer:
                 state.run = None
                 raise
         else:
-            why = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
-            text = f"{due.slot.name} is skipped on this host: {why}"
+            reason = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
+            text = f"{pending_run.slot.name} is skipped on this host: {reason}"
             state.entry.log_event(
-                logging.ERROR, "scheduler.run_skipped", text, slot=due.slot.name, reason=why
+                logging.ERROR, "scheduler.run_skipped", text, slot=pending_run.slot.name, reason=reason
             )
             self._pace.mark_replied(start, clock.now())
-        if due is state.retry:
+        if pending_run is state.retry:
             state.retry = None
         else:
             state.due = None
@@ -343,10 +406,20 @@ class AsyncJobTimer:
         self._queue_run(state)
 
     def _on_progress(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
+        """
+        Handle a run's first reply from the store, which lets another job start, or a new time at which it
+        counts as hung.
+        """
         self._pace.mark_replied(start, clock.now())
         self._next_hung_at = min(self._next_hung_at, run.hung_at)
 
     def _on_run_ended(self, start: _AsyncPendingStart, run: AsyncSlotParticipation) -> None:
+        """
+        Handle the end of a run's worker, and queue the job's next slot.
+
+        If the run has found another schedule in the store, poll the job, and keep the slot for after that
+        poll.
+        """
         state = start.state
         self._pace.mark_replied(start, clock.now())
         if run is not state.run:
@@ -363,7 +436,10 @@ class AsyncJobTimer:
         self._queue_run(state)
 
     def _leave_hung_runs(self) -> None:
-        """Go on without the runs that ``max_hold`` could not stop, as another host would: first retry their slots."""
+        """
+        Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry
+        its slot.
+        """
         self._next_hung_at = math.inf
         for state in self._states:
             run = state.run
@@ -392,38 +468,51 @@ class AsyncJobTimer:
     # --- polls of the schedule
 
     def _queue_poll(self, state: _AsyncJobState) -> None:
+        """Queue the start of a poll, unless the job has a current or queued poll."""
         if state.poller is None and state.poll_queued_at is None:
             state.poll_at = math.inf
             state.poll_queued_at = clock.now()
             self._pace.add(_AsyncPendingStart(state, is_poll=True), is_poll=True)
 
     def _queue_due_polls(self) -> None:
+        """Queue the polls whose time has come."""
         while self._polls and self._polls[0][0] <= clock.now():
             poll_at, _, state = heapq.heappop(self._polls)
             if poll_at == state.poll_at:  # Otherwise, a planned time has caused an earlier poll.
                 self._queue_poll(state)
 
     def _begin_poll(self, start: _AsyncPendingStart) -> None:
+        """
+        Start the worker of a poll. The time that the poll was queued does not make a slot late that waits for
+        it.
+        """
         state = start.state
         state.poller = spawn(self._poll, start)
         if state.due is not None and not state.may_run:
             state.due.add_queue_delay(state.poll_queued_at, clock.now())
         state.poll_queued_at = None
 
-    def _end_poll(self, start: _AsyncPendingStart, again_s: float | None) -> None:
+    def _end_poll(self, start: _AsyncPendingStart, next_poll_s: float | None) -> None:
+        """Mark a poll as ended, and plan the next one in `next_poll_s` seconds; None = plan none."""
         state = start.state
         state.poller = None
         self._pace.mark_replied(start, clock.now())
-        if again_s is not None:
-            state.poll_at = clock.now() + again_s
+        if next_poll_s is not None:
+            state.poll_at = clock.now() + next_poll_s
             heapq.heappush(self._polls, (state.poll_at, next(self._poll_numbers), state))
 
     def _on_poll_failed(self, start: _AsyncPendingStart, error: Exception) -> None:
+        """
+        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the
+        runs try.
+        """
         state = start.state
         if is_outage(error):
             if not state.is_in_outage:
-                why = explain(error)
-                state.entry.warn("scheduler.store_unavailable", f"waits for its store: {why}", reason=why)
+                reason = explain(error)
+                state.entry.warn(
+                    "scheduler.store_unavailable", f"waits for its store: {reason}", reason=reason
+                )
             state.is_in_outage = True
             self._end_poll(start, RETRY_PAUSE_S)
             return
@@ -436,71 +525,94 @@ class AsyncJobTimer:
         state.may_run = True
         self._queue_run(state)
 
-    def _on_polled(self, start: _AsyncPendingStart, standing: PollResult) -> None:
+    def _on_polled(self, start: _AsyncPendingStart, result: PollResult) -> None:
+        """
+        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was
+        missed.
+        """
         state = start.state
-        self._end_poll(start, standing.next_poll_s)
-        if not standing.has_own_schedule:
-            self._leave_to_others(state, standing.history)
-        elif standing.former_schedule is not None:
-            self._catch_up_after_change(state, standing, standing.former_schedule)
+        self._end_poll(start, result.next_poll_s)
+        if not result.has_own_schedule:
+            self._leave_to_others(state, result.history)
+        elif result.former_schedule is not None:
+            self._catch_up_after_change(state, result, result.former_schedule)
         elif not state.is_known:
-            self._catch_up(state, standing.history, self._began)
+            self._catch_up(state, result.history, self._began)
         state.is_known = True
         state.is_in_outage = False
-        state.may_run = standing.has_own_schedule
+        state.may_run = result.has_own_schedule
         self._queue_run(state)
 
     @staticmethod
     def _leave_to_others(state: _AsyncJobState, history: JobHistory) -> None:
+        """
+        Drop the job's waiting slots, since the job has the schedule of other hosts. Remember the newest for a
+        catch-up.
+        """
         if state.due is not None:
-            why = f"the job has the schedule {schedule_text(history.schedule, history.plan)} of other hosts"
+            reason = (
+                f"the job has the schedule {schedule_text(history.schedule, history.plan)} of other hosts"
+            )
             name = state.due.slot.name
-            state.entry.warn("scheduler.run_skipped", f"{name} is not run: {why}", slot=name, reason=why)
+            state.entry.warn(
+                "scheduler.run_skipped", f"{name} is not run: {reason}", slot=name, reason=reason
+            )
             state.left_to_others = state.due
         state.due = None
         state.retry = None
 
     def _catch_up_after_change(
-        self, state: _AsyncJobState, standing: PollResult, former: ConflictingSchedule
+        self, state: _AsyncJobState, result: PollResult, former: ConflictingSchedule
     ) -> None:
-        """Queue what the hosts with the former schedule have left undone."""
-        entry = state.entry
+        """
+        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's
+        schedule.
+
+        That is a missed time of this timer's schedule, and an unfinished slot of the former schedule. Missed
+        times of the former schedule only get a warning.
+        """
+        timer_job = state.entry
         now = clock.wall()
         missed, state.left_to_others = state.left_to_others, None
-        if missed and former.should_catch_up(
-            missed.slot.asked, missed.next_planned_at, standing.history, now
-        ):
+        if missed and former.should_catch_up(missed.slot.asked, missed.next_planned_at, result.history, now):
             state.due = state.due or missed
         if state.due is None:
-            self._catch_up(state, standing.history, now)
-        if standing.replaced_history and (table := stored_timetable(standing.replaced_history)):
-            newest, following = table.planned_times_around(now)
-            is_kept = newest == entry.timetable.planned_times_around(now)[0]
-            why = "the schedule has changed before any host has caught up"
-            entry.warn_times_left_out(
-                table,
-                first_missed_time(table, standing.replaced_history),
-                newest if is_kept else following,
-                why,
+            self._catch_up(state, result.history, now)
+        if result.replaced_history and (former_timetable := stored_timetable(result.replaced_history)):
+            newest, following = former_timetable.planned_times_around(now)
+            is_shared_time = newest == timer_job.timetable.planned_times_around(now)[0]
+            reason = "the schedule has changed before any host has caught up"
+            timer_job.warn_times_left_out(
+                former_timetable,
+                first_missed_time(former_timetable, result.replaced_history),
+                newest if is_shared_time else following,
+                reason,
             )
-        slot = standing.unfinished_slot if entry.can_run_any_slot else None
-        if slot and (entry.catch_up_s is None or now <= slot.asked + entry.catch_up_s):
+        slot = result.unfinished_slot if timer_job.can_run_any_slot else None
+        if slot and (timer_job.catch_up_s is None or now <= slot.asked + timer_job.catch_up_s):
             state.retry = PendingRun(
-                slot, entry.timetable.planned_times_around(now)[1], clock.now(), is_retry=True
+                slot, timer_job.timetable.planned_times_around(now)[1], clock.now(), is_retry=True
             )
 
     @staticmethod
     def _catch_up(state: _AsyncJobState, history: JobHistory, moment: float) -> None:
-        """Queue the last planned time up to a moment, if it has been missed."""
-        entry = state.entry
-        planned, following = entry.timetable.planned_times_around(moment)
-        slot = planned_slot(entry.schedule, planned)
+        """
+        Make the last planned time up to `moment` the job's next run, if it was missed and it is not too late
+        for it.
+
+        Earlier missed times only get a warning.
+        """
+        timer_job = state.entry
+        planned, following = timer_job.timetable.planned_times_around(moment)
+        slot = planned_slot(timer_job.schedule, planned)
         if not needs_catch_up(slot, history):
             return
-        why = "no host has run the job then, and only the newest missed run is caught up"
-        entry.warn_times_left_out(entry.timetable, first_missed_time(entry.timetable, history), planned, why)
-        if entry.catch_up_s is not None and moment > planned + entry.catch_up_s:
+        reason = "no host has run the job then, and only the newest missed run is caught up"
+        timer_job.warn_times_left_out(
+            timer_job.timetable, first_missed_time(timer_job.timetable, history), planned, reason
+        )
+        if timer_job.catch_up_s is not None and moment > planned + timer_job.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
-                entry.warn_too_late(slot)
+                timer_job.warn_too_late(slot)
             return
         state.due = state.due or PendingRun(slot, following, clock.now())

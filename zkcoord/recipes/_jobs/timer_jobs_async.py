@@ -1,4 +1,11 @@
-"""A job of a timer, and its part in one slot."""
+"""
+A job of a timer, and this host's part in one of its slots.
+
+A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the planned times of their schedules. A
+*slot* belongs to one planned time, and only one host does its work. On each host, a *loop* (`SlotLoop`) waits
+for the job's lock, and makes *attempts* at the work until the slot has ended. An attempt is *hung* if it is
+still running well after ``max_hold``, and cannot be stopped.
+"""
 
 import logging
 import math
@@ -20,10 +27,12 @@ from zkcoord.recipes._jobs.slots import Slot, SlotState, is_schedule_mismatch
 from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import Deadline
 
-#: Seconds until a store is asked again that has not answered, and until a job that has got no thread gets another try.
+#: Seconds until the next request to a store that has not replied, or the next start of a job that has got no
+#: thread.
 RETRY_PAUSE_S = 1.0
 
-#: Least seconds after ``max_hold`` in which a function can notice the loss of its lock, and return.
+#: The minimum time in seconds after ``max_hold`` in which a function can notice the loss of its lock, and
+#: return.
 _NOTICE_S = 1.0
 
 
@@ -33,12 +42,12 @@ class BusyWithoutWait(Exception):
 
 class AsyncTimerJob:
     """
-    One job of a timer. A subclass says how it is run, and where messages go.
+    One job of a timer. A subclass says how the job is run, and where messages go.
 
     Args:
-        job: its records.
-        schedule: the checked text of its slot.
-        table: its planned times.
+        job: the job's records and lock.
+        schedule: the text of its schedule, already checked.
+        table: the planned times of that schedule.
         catch_up_s: how late its first attempt at a slot may begin; None = until the next slot is due.
     """
 
@@ -55,7 +64,7 @@ class AsyncTimerJob:
         self.catch_up_s = catch_up_s
 
     async def run_slot(self, slot: Slot, admit: Callable[[AsyncSlotLoop], None]) -> None:
-        """Run the job's loop for a slot. Give the loop to `admit` first."""
+        """Make the job's loop for `slot`, pass it to `admit`, which configures it, and then run it."""
         raise NotImplementedError
 
     def log_event(
@@ -68,6 +77,10 @@ class AsyncTimerJob:
         self.log_event(logging.WARNING, event, text, None, **fields)
 
     def log_error(self, event: str, what: str, error: BaseException, **fields: object) -> None:
+        """
+        Log that `what` has happened because of `error`: with the text of an error of zkcoord, else with the
+        traceback.
+        """
         if isinstance(error, ZkCoordError):
             self.log_event(
                 logging.ERROR, event, f"{what}: {explain(error)}", None, error=type(error).__name__, **fields
@@ -76,16 +89,20 @@ class AsyncTimerJob:
             self.log_event(logging.ERROR, event, what, error, error=type(error).__name__, **fields)
 
     def warn_too_late(self, slot: Slot) -> None:
+        """Warn that a missed slot is not run, because it is too late for that."""
         self.warn(
             "scheduler.too_late", f"{slot.name} is not caught up: it is too late for that", slot=slot.name
         )
 
     def warn_times_left_out(self, table: Timetable, first: float, newest: float, why: str) -> None:
-        """Log one line for the planned times of a schedule from `first` up to, but without, `newest`."""
+        """
+        Log one line for the planned times that get no run, from `first` up to, but without, `newest`, if
+        there are any.
+        """
         if first < newest:
             since, until = (
-                f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%SZ}"
-                for at in (first, planned_time_before(table, newest))
+                f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%SZ}"
+                for moment in (first, planned_time_before(table, newest))
             )
             times = f"run at {since} is" if since == until else f"runs from {since} to {until} are"
             self.warn(
@@ -105,9 +122,11 @@ class AsyncSlotParticipation:
     This host's part in one slot.
 
     Args:
-        entry, due: the job and the slot.
+        entry: the job.
+        due: the slot, and the next planned time.
         stopped: set once the timer is to begin no more work.
-        on_progress: called with this run after the store's first answer, and whenever `hung_at` is set.
+        on_progress: called with this object after the store's first reply, and whenever an attempt sets
+            `hung_at`.
     """
 
     def __init__(
@@ -121,14 +140,15 @@ class AsyncSlotParticipation:
         self.pending_run = due
         self.worker: Any = None  # the task that calls `run_slot`
         self.loop: AsyncSlotLoop | None = None
-        self.has_first_reply = False
-        self.has_other_schedule = False  # the job has refused the slot for that reason
+        self.has_first_reply = False  # whether the store has replied to a read of the slot
+        self.has_other_schedule = False  # whether the slot was refused, since the job has another schedule
         self.hung_at = math.inf  # when the current attempt counts as hung
         self._stopped = stopped
         self._on_progress = on_progress
 
     @property
     def is_working(self) -> bool:
+        """Whether the work of an attempt is running now, hung or not."""
         loop = self.loop
         return loop is not None and loop.is_working
 
@@ -138,34 +158,43 @@ class AsyncSlotParticipation:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it is working or recording its end, and worth waiting for."""
+        """
+        Whether an attempt is working or recording its end, and is not hung, so that it is worth waiting for.
+        """
         loop = self.loop
         return loop is not None and loop.is_busy and not self.is_hung
 
     def cancel(self) -> None:
+        """Make the loop begin no further attempt. Work that has begun continues."""
         if (loop := self.loop) is not None:
             loop.cancel()
 
     async def run_slot(self) -> None:
-        """Return once the slot has ended, or this host has given up. Errors are reported."""
-        entry = self.timer_job
+        """
+        Run the job's loop, and return once the slot has ended, or this host has given up. Errors are logged.
+
+        If the store is unavailable before any work, the loop is started again, until it is too late for the
+        slot.
+        """
+        timer_job = self.timer_job
         slot = self.pending_run.slot
         while True:
             try:
-                with SessionChanges(entry.job.path) as of_decorators:
+                # Decorators around the job's function may use SQLAlchemy sessions outside the loop.
+                with SessionChanges(timer_job.job.path) as decorator_changes:
                     try:
-                        return await entry.run_slot(slot, partial(self._admit, of_decorators))
+                        return await timer_job.run_slot(slot, partial(self._admit, decorator_changes))
                     finally:
                         if self.loop and self.loop.has_failed:  # unless the decorators have cleaned up
-                            await roll_back_async(of_decorators, entry.job.path)
+                            await roll_back_async(decorator_changes, timer_job.job.path)
             except CallCancelled:
                 return
             except StartTooLate:
-                entry.warn_too_late(slot)
+                timer_job.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
                 signals.forward_to_main_greenlet(error)
-                if is_schedule_mismatch(error, entry.job.path):
+                if is_schedule_mismatch(error, timer_job.job.path):
                     self.has_other_schedule = True
                     return
                 # The job's own time limit may have ended its wait, for another host or for the store.
@@ -174,9 +203,9 @@ class AsyncSlotParticipation:
                     has_only_waited and isinstance(error, AcquireTimeoutError)
                 ):
                     return await self._tell_if_blocked()
-                is_in_time = clock.wall() < latest_start(self.pending_run, entry.catch_up_s)
+                is_in_time = clock.wall() < latest_start(self.pending_run, timer_job.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
-                    entry.log_error(
+                    timer_job.log_error(
                         "scheduler.run_failed", f"{slot.name} has failed on this host", error, slot=slot.name
                     )
                     return
@@ -185,10 +214,16 @@ class AsyncSlotParticipation:
             if await self._stopped.wait_until(clock.now() + RETRY_PAUSE_S):
                 return
 
-    def _admit(self, of_decorators: SessionChanges, loop: AsyncSlotLoop) -> None:
-        loop.is_in_transaction = of_decorators.is_in_transaction()
+    def _admit(self, decorator_changes: SessionChanges, loop: AsyncSlotLoop) -> None:
+        """
+        Configure a new loop for running under a timer, and remember it. Cancel it if the timer has stopped.
+
+        `decorator_changes` keeps tracking the sessions of the job's decorators only if they have an open
+        transaction.
+        """
+        loop.is_in_transaction = decorator_changes.is_in_transaction()
         if not loop.is_in_transaction:
-            of_decorators.close()
+            decorator_changes.close()
         loop.latest_start = latest_start(self.pending_run, self.timer_job.catch_up_s)
         loop.has_caller = False
         loop.on_reply = self._on_answer
@@ -198,6 +233,7 @@ class AsyncSlotParticipation:
             loop.cancel()
 
     def _on_answer(self) -> None:
+        """Handle a read of the slot by the loop: clear `hung_at`, and notify the timer of the first reply."""
         # Each attempt follows a read, and must not inherit the time limit of the previous attempt.
         self.hung_at = math.inf
         if not self.has_first_reply:
@@ -205,12 +241,16 @@ class AsyncSlotParticipation:
             self._on_progress(self)
 
     def _on_work(self) -> None:
-        """An attempt counts as hung at the time at which it would be retried, had ``max_hold`` ended it."""
-        limit_s = self.timer_job.unstoppable_after_s
-        if self.loop is not None and limit_s < math.inf:
-            until_next_s = self.pending_run.next_planned_at - clock.wall() - limit_s
+        """
+        Set `hung_at` for an attempt that begins now, if its work cannot be stopped.
+
+        The attempt counts as hung at the time at which it would be retried, had ``max_hold`` ended it.
+        """
+        max_hold_s = self.timer_job.unstoppable_after_s
+        if self.loop is not None and max_hold_s < math.inf:
+            until_next_s = self.pending_run.next_planned_at - clock.wall() - max_hold_s
             delay_s = min(self.loop.next_attempt_delay_s(is_own=True), until_next_s / 2)
-            self.hung_at = clock.now() + limit_s + max(_NOTICE_S, delay_s)
+            self.hung_at = clock.now() + max_hold_s + max(_NOTICE_S, delay_s)
             self._on_progress(self)
 
     async def _tell_if_blocked(self) -> None:
@@ -219,11 +259,12 @@ class AsyncSlotParticipation:
         with suppress(ZkCoordError):
             runs = (await self.timer_job.job.read_history(Deadline(MIN_REQUEST_TIMEOUT_S))).runs
             if runs and runs[-1].state is SlotState.RUNNING and all(run.slot != name for run in runs):
-                why = f"the run of {runs[-1].slot} is still going on, on {runs[-1].host}"
-                self.timer_job.warn_skipped(self.pending_run.slot, why)
+                reason = f"the run of {runs[-1].slot} is still going on, on {runs[-1].host}"
+                self.timer_job.warn_skipped(self.pending_run.slot, reason)
 
 
 def is_outage(error: BaseException) -> bool:
+    """Return whether `error` says that the store cannot be reached, or refuses requests for now."""
     return isinstance(error, ZkCoordError) and (
         isinstance(error, ConnectionLostError) or error.is_passing_refusal
     )

@@ -1,27 +1,34 @@
 """
 Runs each time of a schedule once on hosts that read one time zone differently. No I/O.
 
-A zone's name has several *readings* if /etc/localtime is mounted, which in most images replaces the file of Etc/UTC, or
-if the hosts' tzdata differ. To refuse such a host could stop a whole fleet. So the job's plan has the offset from UTC
-of the host that made it. The host whose clock is ahead reaches each time first, and the others find it taken.
+A *slot* is the run of a job at one planned time, its `due`. Its `asked` is when this host started the job.
+The job's stored *plan* names the newest slot that any host has reached, and its *history* has the last few
+runs. A *forced* start repeats a slot on purpose.
 
-If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else an hourly
-job would stand still for as many hours as the readings differ. When the host that is ahead returns, the others still
-run the times between the two clocks, as far as the job's short history shows that they were left out.
+A zone's name has several *readings*, that is, offsets from UTC, if /etc/localtime is mounted, which in most
+images replaces the file of Etc/UTC, or if the hosts' tzdata differ. To refuse such a host could stop a whole
+fleet. So the job's plan has the offset from UTC of the host that made it. The host whose clock is ahead
+reaches each time first, and the others find it taken.
 
-A slot is named by its moment, and a name runs once. So the readings give one time on the wall clock two names, and
-`equivalent_slot` must give a start the name under which the plan's host runs that time. That host's clock is `ahead_s`
-ahead of ours, which may be negative, so our time fell there on the moment ``slot.due - ahead_s``. The first case that
-applies
-decides:
+If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else
+an hourly job would stand still for as many hours as the readings differ. When the host that is ahead returns,
+the others still run the times between the two clocks, as far as the job's short history shows that they were
+left out.
+
+A slot is named by its moment, and a name runs once. So the readings give one time on the wall clock two
+names, and `equivalent_slot` must give a start the name under which the plan's host runs that time. That
+host's clock is `ahead_s` ahead of ours, which may be negative, so our time fell there on the moment
+``slot.due - ahead_s``. The first case that applies decides:
 
 1. The plan's run has not begun, ours has, or the readings agree: there is nothing to translate.
-2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own name.
+2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own
+   name.
 3. Both readings plan our moment. They give it the same name.
-4. That moment lies between the oldest run of the history and the plan. We take its name, so its record decides: the
-   time is done, or it was left out and runs now, once for all hosts. The plan stays, since this run is older.
-5. The plan's host has reached our time, or the start is forced. The plan's slot stands for it. That slot has begun, so
-   no run is added, and a forced start repeats the newest one.
+4. The moment ``slot.due - ahead_s`` lies between the oldest run of the history and the plan. We take its
+   name, so its record decides: the time is done, or it was left out and runs now, once for all hosts. The
+   plan stays, since this run is older.
+5. The plan's host has reached our time, or the start is forced. The plan's slot replaces ours. That slot has
+   begun, so no run is added, and a forced start repeats the newest run.
 6. We are the first to reach this time. It runs under our name, and the plan gets our offset.
 
 So a time can run twice only by case 2, and be left out by case 5 only if it is older than the history.
@@ -35,34 +42,48 @@ from zkcoord.recipes._jobs.slots import JobHistory, SchedulePlan, Slot
 from zkcoord.recipes._jobs.timetable import MAX_EARLY_START_S, Timetable, parse_schedule
 from zkcoord.recipes._jobs.zones import is_mounted_as, is_same_zone, offset_at
 
-#: Time zones differ by at most so many seconds. A plan that is further ahead comes from a wrong clock.
+#: Time zones differ by at most this many seconds. A plan that is further ahead comes from a wrong clock.
 _ZONES_S = 26 * 3_600.0
 
 
 def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
-    """Return the slot that stands for this one's time, if a host with another reading has reached that first."""
+    """
+    Return the slot to use in place of `slot`, if a host with another reading has reached its time first.
+
+    Return None if `slot` keeps its own name. The cases are those at the top of this file.
+    """
     plan = history.plan
-    begun = {run.slot for run in history.runs}
-    if plan is None or plan.slot not in begun or slot.name in begun or plan.due > slot.asked + _ZONES_S:
-        return None
-    if (found := _other_reading(slot, history)) is None:
-        return None
-    there, ahead_s = found
+    begun_slot_names = {run.slot for run in history.runs}
+    if (
+        plan is None
+        or plan.slot not in begun_slot_names
+        or slot.name in begun_slot_names
+        or plan.due > slot.asked + _ZONES_S
+    ):
+        return None  # case 1
+    if (other_reading := _other_reading(slot, history)) is None:
+        return None  # case 1
+    other_timetable, ahead_s = other_reading
     # A start that is late for its own slot may be an early one for the job's next.
     meant_for = slot.asked + MAX_EARLY_START_S if slot.asked > slot.due + MAX_EARLY_START_S else slot.due
-    if meant_for >= plan.next_at or _is_planned(there, slot.due):  # A moment that both plan is one slot.
-        return None
-    due = slot.due - ahead_s
+    if meant_for >= plan.next_at or _is_planned(
+        other_timetable, slot.due
+    ):  # A moment that both plan is one slot.
+        return None  # cases 2 and 3
+    due_there = slot.due - ahead_s
     is_reached = slot.due <= max(plan.due + ahead_s, plan.asked + MAX_EARLY_START_S)
     if (
-        min(run.asked for run in history.runs) < due < plan.due
+        min(run.asked for run in history.runs) < due_there < plan.due
         and not slot.is_forced
-        and _is_planned(there, due)
+        and _is_planned(other_timetable, due_there)
     ):
-        return replace(slot, name=there.slot_name(due), due=due, plan=plan, is_exact=False)
+        # This is case 4.
+        return replace(
+            slot, name=other_timetable.slot_name(due_there), due=due_there, plan=plan, is_exact=False
+        )
     if is_reached or slot.is_forced:
-        return replace(slot, name=plan.slot, due=plan.due, plan=plan, is_exact=False)
-    return None
+        return replace(slot, name=plan.slot, due=plan.due, plan=plan, is_exact=False)  # case 5
+    return None  # case 6
 
 
 def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
@@ -73,17 +94,15 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
     """
     plan = slot.plan
-    if (
-        plan is None or history.plan is None or plan.slot != slot.name
-    ):  # `equivalent_slot` has kept the job's plan
-        return plan
-    if (found := _other_reading(slot, history)) and found[1] > 0:
-        last, following = found[0].planned_times_around(slot.due)
+    if plan is None or history.plan is None or plan.slot != slot.name:
+        return plan  # it may be the job's own plan, which `equivalent_slot` has kept
+    if (other_reading := _other_reading(slot, history)) and other_reading[1] > 0:
+        last, following = other_reading[0].planned_times_around(slot.due)
         if last == slot.due:
             shift_s = following - (slot.due + slot.gap_s)
             next_at = plan.next_at + shift_s
             overdue_at = plan.overdue_at + shift_s
-            plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=found[0].offset_s)
+            plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_reading[0].offset_s)
     if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
         plan = replace(plan, zone="Etc/UTC")
     elif is_mounted_as(history.plan.zone, plan.zone):  # Hosts without the mount would take our name for UTC.
@@ -92,37 +111,47 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
 
 
 def _other_reading(slot: Slot, history: JobHistory) -> tuple[Timetable, float] | None:
-    """Return the schedule as the host of the job's plan reads it, and by how many seconds its clock is ahead."""
-    own = slot.plan
+    """
+    Return the schedule as the host of the job's plan reads it, and by how many seconds that host's clock is
+    ahead.
+
+    Return None if the readings agree, cannot be compared, or make no difference to the slot's name.
+    """
+    own_plan = slot.plan
     plan = history.plan
-    if not (own and plan and own.offset_s is not None and is_same_zone(own.zone, plan.zone)):
+    if not (own_plan and plan and own_plan.offset_s is not None and is_same_zone(own_plan.zone, plan.zone)):
         return None
-    table = parse_schedule(slot.schedule or "")
-    if table is None or table.is_named_by_date or plan.slot == slot.name:
+    timetable = parse_schedule(slot.schedule or "")
+    if timetable is None or timetable.is_named_by_date or plan.slot == slot.name:
         return None
-    table = replace(table, zone=own.zone)
+    timetable = replace(timetable, zone=own_plan.zone)
     with suppress(ConfigError):  # A wrong clock has left a time outside the schedule's years.
-        here_s = offset_at(own.zone, plan.due)
-        there_s = plan.offset_s
-        if there_s is None and slot.schedule == history.schedule:
-            there_s = _likely_offset(table, plan, here_s)
-        if there_s is not None and there_s != here_s:
-            return replace(table, offset_s=there_s), there_s - here_s
+        own_offset_s = offset_at(own_plan.zone, plan.due)
+        other_offset_s = plan.offset_s
+        if other_offset_s is None and slot.schedule == history.schedule:
+            other_offset_s = _likely_offset(timetable, plan, own_offset_s)
+        if other_offset_s is not None and other_offset_s != own_offset_s:
+            return replace(timetable, offset_s=other_offset_s), other_offset_s - own_offset_s
     return None
 
 
-def _likely_offset(table: Timetable, plan: SchedulePlan, here_s: float) -> float | None:
-    """Return the offset of a plan that a release before 2.0 has stored without one."""
-    last, following = table.planned_times_around(plan.due)
+def _likely_offset(timetable: Timetable, plan: SchedulePlan, own_offset_s: float) -> float | None:
+    """
+    Return the likely offset from UTC of a plan that a release before 2.0 has stored without one.
+
+    That is an offset under which the plan's `due` is a planned time of the schedule; None if none is found.
+    """
+    last, following = timetable.planned_times_around(plan.due)
     if last == plan.due:
-        return here_s
+        return own_offset_s
     # Those releases read Etc/UTC from its file, even in CRON_TZ.
     nearest = min(last, following, key=lambda time: abs(time - plan.due))
-    for offset_s in (offset_at(plan.zone, plan.due), here_s + nearest - plan.due):
-        if abs(offset_s) < 86_400 and _is_planned(replace(table, offset_s=offset_s), plan.due):
+    for offset_s in (offset_at(plan.zone, plan.due), own_offset_s + nearest - plan.due):
+        if abs(offset_s) < 86_400 and _is_planned(replace(timetable, offset_s=offset_s), plan.due):
             return offset_s
     return None
 
 
-def _is_planned(table: Timetable, moment: float) -> bool:
-    return table.planned_times_around(moment)[0] == moment
+def _is_planned(timetable: Timetable, moment: float) -> bool:
+    """Return whether `moment` is exactly one of the planned times."""
+    return timetable.planned_times_around(moment)[0] == moment
