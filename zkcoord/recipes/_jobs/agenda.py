@@ -103,7 +103,7 @@ def planned_slot(schedule: str, planned: float) -> Slot:
     return slot_at(schedule, datetime.fromtimestamp(planned, UTC).astimezone())
 
 
-def latest_start(due: PendingRun, catch_up_s: float | None) -> float:
+def latest_start(pending_run: PendingRun, catch_up_s: float | None) -> float:
     """
     Return the time until which the first attempt at a slot may begin, in seconds since 1970.
 
@@ -111,8 +111,10 @@ def latest_start(due: PendingRun, catch_up_s: float | None) -> float:
     slot then replaces it. A run that has only waited behind other jobs is on time, however many there are.
     """
     if catch_up_s is None:
-        return due.next_planned_at
-    return min(due.next_planned_at, due.slot.asked + max(catch_up_s, ON_TIME_S + due.paced_s))
+        return pending_run.next_planned_at
+    return min(
+        pending_run.next_planned_at, pending_run.slot.asked + max(catch_up_s, ON_TIME_S + pending_run.paced_s)
+    )
 
 
 def needs_catch_up(slot: Slot, history: JobHistory) -> bool:

@@ -131,12 +131,17 @@ class ConflictingSchedule:
         self._expected_at = 0.0  # when the stored schedule has its next run
 
     def may_replace(
-        self, own: str, stored: str, dispute: Dispute, expected: tuple[float, float] | None, now: float
+        self,
+        own_schedule: str,
+        stored: str,
+        dispute: Dispute,
+        expected: tuple[float, float] | None,
+        now: float,
     ) -> bool:
         """
         Record what a poll has read, and return whether the hosts with the stored schedule count as gone.
 
-        `own` is this timer's schedule, and `stored` is the job's. `expected` is when the job's next run is
+        `own_schedule` is this timer's schedule, and `stored` is the job's. `expected` is when the job's next run is
         expected, and when that run is overdue. Without heartbeats, a running timer waits until halfway
         between those times.
         """
@@ -147,7 +152,9 @@ class ConflictingSchedule:
             self._is_starting = False
             return self._silence_s(dispute, now) >= MISSED_BEATS * dispute.beat_s
         self._beat_at = 0.0
-        if dispute.rival == own and not dispute.is_expired(now):  # This is a restart, not a deployment.
+        if dispute.rival == own_schedule and not dispute.is_expired(
+            now
+        ):  # This is a restart, not a deployment.
             self._is_starting = False
         return self._is_starting or now > (next_at + overdue_at) / 2
 
@@ -219,7 +226,7 @@ def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) ->
 
 
 def with_changed_schedule(
-    history: JobHistory, last: Slot, upcoming: Slot, before: Slot | None = None
+    history: JobHistory, last: Slot, upcoming: Slot, earlier: Slot | None = None
 ) -> tuple[JobHistory, str | None]:
     """
     Return the job's history with a new schedule, and the name of a slot to mark as done, or None.
@@ -228,7 +235,7 @@ def with_changed_schedule(
     from now, so the change starts no run. If the former schedule has already done the next slot, under the
     same name or for the same moment, the job's next run is the one after that.
 
-    `before` is the slot before `last`, if the job has missed a time that both schedules plan. The times then
+    `earlier` is the slot before `last`, if the job has missed a time that both schedules plan. The times then
     count from that slot, so that each host catches up `last`, as it would without the change.
 
     Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails
@@ -240,8 +247,8 @@ def with_changed_schedule(
         return any(run.slot == slot.name or run.asked == slot.asked for run in done_runs)
 
     slot = upcoming if is_done(upcoming) else last
-    if before is not None and not is_done(slot):
-        slot = before
+    if earlier is not None and not is_done(slot):
+        slot = earlier
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)

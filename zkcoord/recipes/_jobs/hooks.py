@@ -22,13 +22,13 @@ from zkcoord.recipes._jobs.hooks_async import log_failure as log_failure
 from zkcoord.recipes._jobs.hooks_async import run_to_end as run_to_end
 
 
-def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
+def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, timeout_s: float) -> None:
     """
-    Call `hook` with `end`, and wait up to `limit_s` seconds for it. An error or a timeout is logged.
+    Call `hook` with `end`, and wait up to `timeout_s` seconds for it. An error or a timeout is logged.
 
     A plain function runs in a new thread, which is left behind after the timeout.
     """
-    deadline = clock.deadline_in(limit_s)
+    deadline = clock.deadline_in(timeout_s)
     has_returned = OneShotEvent()
     results: list[Any] = []
 
@@ -36,7 +36,7 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
         try:
             with user_call(has_caller=False):
                 results.append(hook(end))
-                run_to_end(results[0], limit_s)
+                run_to_end(results[0], timeout_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             signals.forward_to_main_greenlet(error)
             log_failure(end, error)
@@ -50,7 +50,7 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -
             threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
         ).start()
         if not has_returned.wait_until(deadline):
-            raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
+            raise TimeoutError(f"it still runs after on_end_timeout={timeout_s:g}")
     except (Exception, SystemExit) as error:
         signals.reraise_if_from_handler(error)
         log_failure(end, error)

@@ -49,13 +49,13 @@ class SlotEnd:
     error: BaseException | None = None
 
 
-async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit_s: float) -> None:
+async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeout_s: float) -> None:
     """
-    Call `hook` with `end`, and wait up to `limit_s` seconds for it. An error or a timeout is logged.
+    Call `hook` with `end`, and wait up to `timeout_s` seconds for it. An error or a timeout is logged.
 
     A plain function runs in a new thread, which is left behind after the timeout.
     """
-    deadline = clock.deadline_in(limit_s)
+    deadline = clock.deadline_in(timeout_s)
     has_returned = OneShotEvent()
     results: list[Any] = []
 
@@ -64,7 +64,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
             with user_call(has_caller=False):
                 results.append(hook(end))
                 if not ASYNC:
-                    run_to_end(results[0], limit_s)
+                    run_to_end(results[0], timeout_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             signals.forward_to_main_greenlet(error)
             log_failure(end, error)
@@ -82,7 +82,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
                 threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
             ).start()
         if not await has_returned.wait_until(deadline):
-            raise TimeoutError(f"it still runs after on_end_timeout={limit_s:g}")
+            raise TimeoutError(f"it still runs after on_end_timeout={timeout_s:g}")
         if ASYNC and results and inspect.isawaitable(results[0]):
             async with asyncio.timeout(deadline - clock.now()), user_call_async():
                 await results[0]
@@ -91,17 +91,17 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, limit
         log_failure(end, error)
 
 
-def run_to_end(result: object, limit_s: float) -> None:
+def run_to_end(result: object, timeout_s: float) -> None:
     """
     If a hook's `result` is a coroutine, run it in a new event loop. This is for a job that has no event loop.
     """
     if inspect.iscoroutine(result):
-        asyncio.run(_awaited(result, limit_s))
+        asyncio.run(_awaited(result, timeout_s))
 
 
-async def _awaited(hook: Awaitable[object], limit_s: float) -> None:
+async def _awaited(hook: Awaitable[object], timeout_s: float) -> None:
     """Await the result of a hook as user code, and cancel it after `timeout_s` seconds."""
-    async with asyncio.timeout(limit_s), user_call_async(has_caller=False):
+    async with asyncio.timeout(timeout_s), user_call_async(has_caller=False):
         await hook
 
 

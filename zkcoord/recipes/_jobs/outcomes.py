@@ -96,7 +96,7 @@ class CallResult:
         return f"the last of {self.number} attempts at slot {slot} has failed{where}{first_error_line}"
 
 
-def result_of(found: SlotProgress, *, is_here: bool = False) -> CallResult:
+def result_of(progress: SlotProgress, *, is_here: bool = False) -> CallResult:
     """
     Return the result of a call that finds its slot ended, without an outcome of its own.
 
@@ -104,27 +104,29 @@ def result_of(found: SlotProgress, *, is_here: bool = False) -> CallResult:
     """
     # The slot's record says FAILED after a death, too. Only the job's history distinguishes the two.
     has_died = (
-        found.final_state is SlotState.FAILED
-        and found.last_attempt is not None
-        and found.last_attempt.state is SlotState.DIED
+        progress.final_state is SlotState.FAILED
+        and progress.last_attempt is not None
+        and progress.last_attempt.state is SlotState.DIED
     )
-    state = SlotState.DIED if has_died or is_here else found.final_state or SlotState.FAILED
-    return CallResult(state, found.number, is_here, last_attempt=found.last_attempt)
+    state = SlotState.DIED if has_died or is_here else progress.final_state or SlotState.FAILED
+    return CallResult(state, progress.number, is_here, last_attempt=progress.last_attempt)
 
 
-def outcome_of_error(error: BaseException, *, is_kept: bool = False, is_whole: bool = True) -> AttemptOutcome:
+def outcome_of_error(
+    error: BaseException, *, keep_output: bool = False, saw_no_loss: bool = True
+) -> AttemptOutcome:
     """
     Return the outcome of an attempt whose function has raised `error`. ``sys.exit(0)`` counts as done.
 
-    With `is_kept`, the error's text is stored, and not only its class. `is_whole` says that the work has not
+    With `keep_output`, the error's text is stored, and not only its class. `saw_no_loss` says that the work has not
     seen a loss of the lock.
     """
     is_interrupted = is_interruption(error)
     if isinstance(error, SystemExit) and not is_interrupted:
         if error.code in (0, None):  # as the ``main`` of many programs ends
-            return AttemptOutcome(0, error=error, saw_no_loss=is_whole)
+            return AttemptOutcome(0, error=error, saw_no_loss=saw_no_loss)
         code = int(error.code) if isinstance(error.code, int) else 1
-        exit_message = error.code if is_kept and not isinstance(error.code, int) else None
+        exit_message = error.code if keep_output and not isinstance(error.code, int) else None
         return AttemptOutcome(
             code, failure_text(f"exit code {code}", exit_message and str(exit_message)), error
         )
@@ -133,9 +135,9 @@ def outcome_of_error(error: BaseException, *, is_kept: bool = False, is_whole: b
     if isinstance(error, GrantLostError):
         code = LOST_EXIT_CODE
         first_line = f"{GrantLostError.__name__} ({error.reason})"
-    text = "".join(traceback.format_exception_only(error)).rstrip() if is_kept else None
+    text = "".join(traceback.format_exception_only(error)).rstrip() if keep_output else None
     return AttemptOutcome(
-        code, failure_text(first_line, text), error, saw_no_loss=is_whole, is_interrupted=is_interrupted
+        code, failure_text(first_line, text), error, saw_no_loss=saw_no_loss, is_interrupted=is_interrupted
     )
 
 

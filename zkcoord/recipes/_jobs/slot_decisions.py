@@ -16,7 +16,7 @@ from zkcoord.recipes._jobs.slots import JobHistory, Slot, SlotState
 
 
 def reason_not_to_begin(
-    slot: Slot, fields: dict[str, Any], attempts: int | None, *, is_paused: bool, delayed: int | None
+    slot: Slot, fields: dict[str, Any], attempts: int | None, *, is_paused: bool, delayed_attempt: int | None
 ) -> SlotState | None:
     """
     Return how a slot has ended, or ASKED if it has to wait; None if the holder may continue with it.
@@ -25,14 +25,14 @@ def reason_not_to_begin(
         slot, fields: the slot, and the fields of its record.
         attempts: give up after this many attempts; None = never.
         is_paused: whether a pause of the job stops the slot.
-        delayed: the number of the last failed attempt whose retry delay the caller has waited for. If another
+        delayed_attempt: the number of the last failed attempt whose retry delay the caller has waited for. If another
             attempt has failed since, the slot has to wait. None = the caller has no retry delay.
     """
     if slot.is_forced:
         return SlotState.ASKED if is_paused else None
     if final_state := rules.final_state_of(fields, attempts):
         return final_state
-    has_failed_meanwhile = needs_delay(fields) and delayed not in (None, rules.state_of(fields)[1])
+    has_failed_meanwhile = needs_delay(fields) and delayed_attempt not in (None, rules.state_of(fields)[1])
     return SlotState.ASKED if is_paused or has_failed_meanwhile else None
 
 

@@ -82,13 +82,13 @@ def name_warning(name: str) -> str | None:
     return None
 
 
-def is_surely_not_a_name(doubted: str) -> bool:
+def is_surely_not_a_name(suspect_name: str) -> bool:
     """
     Return whether a suspect name has the syntax of a shell or of a scheduler, or speaks of nothing but time.
     """
-    text = " ".join(doubted.lower().split()).strip("'\"“”‘’")
+    text = " ".join(suspect_name.lower().split()).strip("'\"“”‘’")
     text = re.sub(r"^(cron_)?tz=\S* ", "", text).replace("_", " ")
-    if re.search(_SURELY_UNEXPANDED, doubted) or re.search(_SURELY_FIELDS, text):
+    if re.search(_SURELY_UNEXPANDED, suspect_name) or re.search(_SURELY_FIELDS, text):
         return True
     if re.fullmatch(r"@?[a-z]+ly", text) and difflib.get_close_matches(text, _ADVERBS, cutoff=0.8):
         return True

@@ -40,18 +40,18 @@ _IN_DOUBT = (
 )
 
 
-def outcome_for_task_queue(ending: AttemptOutcome) -> AttemptOutcome:
+def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     """
     Return the outcome to record if the function has raised or returned a signal for its queue; else the same
     outcome.
     """
-    error = ending.error
-    signal = ending.value if error is None else error
+    error = outcome.error
+    signal = outcome.value if error is None else error
     names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(signal).__mro__}
     names &= _RETURNED if error is None else _FAILED | _NO_RESULT
     is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
     if not names or (is_celerys and not _reaches_celery(signal, names)):
-        return ending
+        return outcome
     if error is not None and names & _NO_RESULT:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         frames_by_function = {
@@ -62,11 +62,11 @@ def outcome_for_task_queue(ending: AttemptOutcome) -> AttemptOutcome:
         if (call := frames_by_function.get("celery.Task.replace")) and not call.f_locals[
             "self"
         ].request.called_directly:
-            return AttemptOutcome(0, error=error, saw_no_loss=ending.saw_no_loss)
+            return AttemptOutcome(0, error=error, saw_no_loss=outcome.saw_no_loss)
         if "taskiq.Context.requeue" not in frames_by_function:
-            return replace(ending, error_text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
+            return replace(outcome, error_text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
     return replace(
-        ending, exit_code=1, error_text=ending.error_text or type(signal).__name__, is_for_task_queue=True
+        outcome, exit_code=1, error_text=outcome.error_text or type(signal).__name__, is_for_task_queue=True
     )
 
 

@@ -78,8 +78,8 @@ class JobTimer:
     Runs the jobs in `entries` at their planned times, from `start` until `stop`. It cannot be started again.
     """
 
-    def __init__(self, entries: list[TimerJob]) -> None:
-        self._states = [_JobState(timer_job) for timer_job in entries]
+    def __init__(self, timer_jobs: list[TimerJob]) -> None:
+        self._states = [_JobState(timer_job) for timer_job in timer_jobs]
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
         self._inbox: deque[Callable[[], None]] = deque()  # calls that workers have posted to the ticker

@@ -71,17 +71,17 @@ class TimerJob:
     def warn(self, event: str, text: str, **fields: object) -> None:
         self.log_event(logging.WARNING, event, text, None, **fields)
 
-    def log_error(self, event: str, what: str, error: BaseException, **fields: object) -> None:
+    def log_error(self, event: str, text: str, error: BaseException, **fields: object) -> None:
         """
-        Log that `what` has happened because of `error`: with the text of an error of zkcoord, else with the
+        Log that `text` has happened because of `error`: with the text of an error of zkcoord, else with the
         traceback.
         """
         if isinstance(error, ZkCoordError):
             self.log_event(
-                logging.ERROR, event, f"{what}: {explain(error)}", None, error=type(error).__name__, **fields
+                logging.ERROR, event, f"{text}: {explain(error)}", None, error=type(error).__name__, **fields
             )
         else:
-            self.log_event(logging.ERROR, event, what, error, error=type(error).__name__, **fields)
+            self.log_event(logging.ERROR, event, text, error, error=type(error).__name__, **fields)
 
     def warn_too_late(self, slot: Slot) -> None:
         """Warn that a missed slot is not run, because it is too late for that."""
@@ -89,7 +89,7 @@ class TimerJob:
             "scheduler.too_late", f"{slot.name} is not caught up: it is too late for that", slot=slot.name
         )
 
-    def warn_times_left_out(self, table: Timetable, first: float, newest: float, why: str) -> None:
+    def warn_times_left_out(self, table: Timetable, first: float, newest: float, reason: str) -> None:
         """
         Log one line for the planned times that get no run, from `first` up to, but without, `newest`, if
         there are any.
@@ -102,14 +102,14 @@ class TimerJob:
             times = f"run at {since} is" if since == until else f"runs from {since} to {until} are"
             self.warn(
                 "scheduler.times_left_out",
-                f"the {times} left out: {why}",
+                f"the {times} left out: {reason}",
                 first=since,
                 last=until,
-                reason=why,
+                reason=reason,
             )
 
-    def warn_skipped(self, slot: Slot, why: str) -> None:
-        self.warn("scheduler.run_skipped", f"{slot.name} is skipped: {why}", slot=slot.name, reason=why)
+    def warn_skipped(self, slot: Slot, reason: str) -> None:
+        self.warn("scheduler.run_skipped", f"{slot.name} is skipped: {reason}", slot=slot.name, reason=reason)
 
 
 class SlotParticipation:
@@ -126,13 +126,13 @@ class SlotParticipation:
 
     def __init__(
         self,
-        entry: TimerJob,
-        due: PendingRun,
+        timer_job: TimerJob,
+        pending_run: PendingRun,
         stopped: OneShotEvent,
         on_progress: Callable[[SlotParticipation], None],
     ) -> None:
-        self.timer_job = entry
-        self.pending_run = due
+        self.timer_job = timer_job
+        self.pending_run = pending_run
         self.worker: Any = None  # the thread that calls `run_slot`
         self.loop: SlotLoop | None = None
         self.has_first_reply = False  # whether the store has replied to a read of the slot
