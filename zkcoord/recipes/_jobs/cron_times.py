@@ -55,9 +55,8 @@ def _nearest(cron: str, zone: tzinfo, moment: int, direction: int) -> float:
             ):
                 nearest = time
                 end = last_in_search(_readings(zone, time))
-        if (end and last_in_search(wall_time, end) == wall_time) or (
-            nearest is None and abs(wall_time.year - start.year) > _YEARS
-        ):
+        is_past_end = end is not None and last_in_search(wall_time, end) == wall_time
+        if is_past_end or (nearest is None and abs(wall_time.year - start.year) > _YEARS):
             break
     if nearest is None:
         raise ConfigError(f"slot {cron!r} is never due in {zone}: clock changes skip all its times")

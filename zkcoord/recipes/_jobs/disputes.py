@@ -152,9 +152,8 @@ class ConflictingSchedule:
             self._is_starting = False
             return self._silence_s(dispute, now) >= MISSED_BEATS * dispute.beat_s
         self._beat_at = 0.0
-        if dispute.rival == own_schedule and not dispute.is_expired(
-            now
-        ):  # This is a restart, not a deployment.
+        if dispute.rival == own_schedule and not dispute.is_expired(now):
+            # The dispute already has this timer's schedule, so this is a restart, not a deployment.
             self._is_starting = False
         return self._is_starting or now > (next_at + overdue_at) / 2
 
@@ -186,12 +185,12 @@ class ConflictingSchedule:
         """
         if not planned <= now < following:
             return False
-        if self._beat_at < planned and now - planned <= (MISSED_BEATS + 1) * heartbeat_interval_s(
-            following - planned
-        ):
+        gap_s = following - planned
+        time_to_notice_silence_s = (MISSED_BEATS + 1) * heartbeat_interval_s(gap_s)
+        if self._beat_at < planned and now - planned <= time_to_notice_silence_s:
             return True
         last_at = max((run.asked for run in history.counted_attempts()), default=0.0)
-        return self._expected_at < following and last_at < planned - (following - planned) / 2
+        return self._expected_at < following and last_at < planned - gap_s / 2
 
 
 def stored_timetable(history: JobHistory) -> Timetable | None:

@@ -74,7 +74,7 @@ class CallResult:
             return 0
         if self.state is SlotState.DIED:
             return LOST_EXIT_CODE
-        text = self.last_attempt.error or "" if self.last_attempt else ""
+        text = (self.last_attempt.error or "") if self.last_attempt else ""
         match = re.match(r"exit code ([1-9]\d{0,2})\b", text)
         if match and int(match[1]) < 256:
             return int(match[1])

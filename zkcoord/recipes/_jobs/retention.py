@@ -75,14 +75,16 @@ def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHis
 def is_sweep_due(history: JobHistory, now: float) -> bool:
     """Return whether a sweep may find enough to delete."""
     runs_left, earliest_at = history.sweep or (0, 0.0)
-    return (
-        runs_left <= 0 and not now < earliest_at <= now + 2 * REMEMBER_S
-    )  # A wrong clock must not end all sweeps.
+    # An earliest time that is too far ahead is ignored: a wrong clock must not end all sweeps.
+    return runs_left <= 0 and not now < earliest_at <= now + 2 * REMEMBER_S
 
 
 def sweep_after_run(sweep: tuple[int, float] | None) -> tuple[int, float] | None:
     """Return `JobHistory.sweep` after one more run: one run less to wait, and the same earliest time."""
-    return sweep and (max(0, sweep[0] - 1), sweep[1])
+    if sweep is None:
+        return None
+    runs_left, earliest_at = sweep
+    return max(0, runs_left - 1), earliest_at
 
 
 def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[list[str], tuple[int, float]]:
@@ -99,13 +101,11 @@ def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[li
     surplus = count - len(old_paths) - KEPT_NAMES
     kept_times = times[len(old_paths) :]
     # Wait until the job can have more slots than it keeps, and until enough of the oldest have expired.
-    runs_to_wait = max(0, -surplus) + min(
-        _LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS)
-    )
-    return old_paths, (
-        runs_to_wait,
-        kept_times[:MIN_RUNS_BETWEEN_SWEEPS][-1] + REMEMBER_S if kept_times else 0.0,
-    )
+    runs_until_full = max(0, -surplus)
+    runs_between_sweeps = min(_LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS))
+    oldest_times = kept_times[:MIN_RUNS_BETWEEN_SWEEPS]
+    earliest_at = oldest_times[-1] + REMEMBER_S if oldest_times else 0.0
+    return old_paths, (runs_until_full + runs_between_sweeps, earliest_at)
 
 
 def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:

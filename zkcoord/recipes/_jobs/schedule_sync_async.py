@@ -102,9 +102,8 @@ class AsyncScheduleSync:
         conflict = self._rival or ConflictingSchedule(is_starting=self._is_starting)
         self._rival = conflict
         self._is_starting = False
-        expected = pauses.pauses_of(
-            self._record.decode(pauses_record.data) if pauses_record else None
-        ).next_run_times(history)
+        job_pauses = pauses.pauses_of(self._record.decode(pauses_record.data) if pauses_record else None)
+        expected = job_pauses.next_run_times(history)
         if conflict.may_replace(own_schedule, stored_schedule, dispute, expected, now):
             # The two schedules change roles in the dispute: the stored schedule becomes the conflicting one.
             next_at = max(now, expected[0] if expected else 0.0)
@@ -117,9 +116,8 @@ class AsyncScheduleSync:
             result = await self._replace(dispute_record, dispute, last_slot, next_slot, deadline)
             return result or PollResult(False, history, min(_BUSY_S, dispute.beat_s))
 
-        if (
-            updated_dispute := dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
-        ) != dispute:
+        updated_dispute = dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
+        if updated_dispute != dispute:
             # If a heartbeat overtakes this write, the next poll records the conflicting schedule.
             await self._put(dispute_record, updated_dispute, deadline)
         if self._warned_of != stored_schedule:

@@ -259,7 +259,10 @@ class JobTimer:
         """
         state = start.state
         try:
-            self._begin_poll(start) if start.is_poll else self._begin_run(start)
+            if start.is_poll:
+                self._begin_poll(start)
+            else:
+                self._begin_run(start)
         except RuntimeError as error:
             state.entry.warn("scheduler.start_delayed", f"cannot start yet: {error}", reason=str(error))
             self._no_threads_until = clock.now() + RETRY_PAUSE_S

@@ -60,16 +60,16 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
         or slot.name in begun_slot_names
         or plan.due > slot.asked + _ZONES_S
     ):
-        return None  # case 1
+        return None  # case 1, or a plan from a wrong clock
     if (other_reading := _other_reading(slot, history)) is None:
         return None  # case 1
     other_timetable, ahead_s = other_reading
     # A start that is late for its own slot may be an early one for the job's next.
     meant_for = slot.asked + MAX_EARLY_START_S if slot.asked > slot.due + MAX_EARLY_START_S else slot.due
-    if meant_for >= plan.next_at or _is_planned(
-        other_timetable, slot.due
-    ):  # A moment that both plan is one slot.
-        return None  # cases 2 and 3
+    if meant_for >= plan.next_at:
+        return None  # case 2
+    if _is_planned(other_timetable, slot.due):
+        return None  # case 3: a moment that both readings plan is one slot
     due_there = slot.due - ahead_s
     is_reached = slot.due <= max(plan.due + ahead_s, plan.asked + MAX_EARLY_START_S)
     if (
@@ -96,13 +96,14 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     plan = slot.plan
     if plan is None or history.plan is None or plan.slot != slot.name:
         return plan  # it may be the job's own plan, which `equivalent_slot` has kept
-    if (other_reading := _other_reading(slot, history)) and other_reading[1] > 0:
-        last, following = other_reading[0].planned_times_around(slot.due)
+    other_timetable, ahead_s = _other_reading(slot, history) or (None, 0.0)
+    if other_timetable is not None and ahead_s > 0:
+        last, following = other_timetable.planned_times_around(slot.due)
         if last == slot.due:
             shift_s = following - (slot.due + slot.gap_s)
             next_at = plan.next_at + shift_s
             overdue_at = plan.overdue_at + shift_s
-            plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_reading[0].offset_s)
+            plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_timetable.offset_s)
     if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
         plan = replace(plan, zone="Etc/UTC")
     elif is_mounted_as(history.plan.zone, plan.zone):  # Hosts without the mount would take our name for UTC.
