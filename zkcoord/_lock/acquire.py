@@ -1,4 +1,25 @@
-"""What an acquire is on every store: it re-enters its owner's hold, or waits for the owner's other acquires."""
+"""
+The part of acquiring a lock that is the same on every store: what happens in this process, before any
+request.
+
+An *owner* is the thread, task or name (``owner=``) for which a lock is acquired. Each successful acquire
+returns a *grant*. All grants of one owner on one lock share a *hold*, which is the lock as the store knows
+it. A *member* is an entry in a lock's queue, such as a znode. A *key* is (path, marker, owner key), where the
+marker is the kind of member, such as reader or writer. A multi-lock has one key for each of its paths.
+
+An acquire first looks up its keys in the client's `OwnerTable`:
+
+- If the owner has a hold, the acquire re-enters it, and needs no request.
+- If another acquire of the owner is running, it waits for that acquire to end, and looks up the keys again.
+- Otherwise it registers itself under the keys, and the store's subclass of `BaseAcquire` joins the lock's
+  queue.
+
+A database transaction that has written under a lock *keeps* that lock until it ends, even after the program
+has released it.
+
+Methods that return a `Procedure` are generators, which yield whenever they wait. So both threads and tasks
+can run them.
+"""
 
 import sys
 from functools import cached_property
@@ -30,66 +51,72 @@ HELD_BY_TASK = (
 )
 _OVERLAP = "has only some of these paths: take them all at once, or open the transaction inside the lock"
 
+# Lets only one thread at a time take over a lock from a transaction. A forked child gets it unlocked.
 _taking_over = Mutex()
 process.on_fork_in_child(_platform.fork_unlocker(_taking_over))
 
 
 class OwnerTable(dict[HoldKey, "BaseAcquire | Hold"]):
-    """The hold or the running acquire for each owner and path."""
+    """One client's table of holds and running acquires, by key."""
 
     @cached_property
     def lost_holds(self) -> LostHolds:
-        """The holds that were lost. Their owners may still be at work."""
+        """The holds that were lost. Their owners may still be working as if they had the lock."""
         return LostHolds()
 
     def find(self, key: HoldKey) -> Hold | None:
-        """Return an owner's live hold, if it has one."""
-        found = self.get(key)
+        """Return the hold with this key; None if there is none, or it was released or lost."""
+        entry = self.get(key)
         if (
-            isinstance(found, Hold)
-            and found.grant_count
-            and found.loss() is None
-            and not found.is_released_or_lost
+            isinstance(entry, Hold)
+            and entry.grant_count
+            and entry.loss() is None
+            and not entry.is_released_or_lost
         ):
-            return found
+            return entry
         return None
 
     def change_owner(self, hold: Hold, spec: Spec, owner_key: str) -> bool:
         """
-        Give a hold that is not in use to another owner. `spec` is that of its lock.
+        Transfer a hold that is not in use to another owner. `spec` describes the hold's lock.
 
-        Return False if the new owner has another hold or acquire of one of the paths, or the old one reads under it.
+        Return False, and transfer nothing, if the new owner has another hold or acquire under one of the
+        keys, or if the old owner also holds the other side of this read/write lock.
         """
-        old = hold.keys
-        new = tuple([(path, marker, owner_key) for path, marker, _ in hold.keys])
-        if any(self.get(key, hold) is not hold for key in new):
+        old_keys = hold.keys
+        new_keys = tuple([(path, marker, owner_key) for path, marker, _ in hold.keys])
+        if any(self.get(key, hold) is not hold for key in new_keys):
             return False
-        if new != old:
-            if any(self.find((path, marker, old[0][2])) for path, _, marker in spec.peer_markers):
+        if new_keys != old_keys:
+            if any(self.find((path, marker, old_keys[0][2])) for path, _, marker in spec.peer_markers):
                 return False
-            hold.keys = new
-            self.update(dict.fromkeys(new, hold))
-            for key in old:
+            hold.keys = new_keys
+            self.update(dict.fromkeys(new_keys, hold))
+            for key in old_keys:
                 remove_if_same(self, key, hold)
-        hold.task = running_task(new)
-        hold.caller = None  # the new grant sets it
+        hold.task = running_task(new_keys)
+        hold.caller = None  # the new owner's grant sets it
         return True
 
 
 class BaseAcquire:
     """
-    One acquire. Only the thread or task that runs it may use it; others may call `post`.
+    One call that acquires a lock. Each store has a subclass, which sends the requests.
+
+    Only the thread or task that runs the acquire may use this object. Other threads may call `post`.
 
     Attributes:
-        mailbox: the mailbox of the thread or task that runs the steps.
-        is_try: end as busy as soon as another member is ahead.
-        is_upgrade: this is a `try_upgrade`: ignore the owner's own read member. Requires `is_try`.
-        task: the asyncio task that runs it, also with a lock for threads.
-        claim: contains the hold from the grant until the release of this grant; otherwise empty.
-        members: the paths of the granted members; otherwise empty.
-        followers: other acquires of the same owner, which wait for the end of this one.
-        has_waited: whether it waited for another acquire of the same owner.
-        look_at: when a wait without a timeout has to ask `is_deadlocked`.
+        mailbox: the queue in which that thread or task receives events and replies.
+        spec: the lock's paths and options.
+        is_try: whether the acquire is non-blocking: it fails as soon as another member is ahead.
+        is_upgrade: whether it is a ``try_upgrade``, which ignores the owner's own read member. Requires
+            `is_try`.
+        task: a weak reference to the asyncio task that runs the acquire, even if the lock is one for threads.
+        hold_ref: a list with the hold in it, from the grant until that grant is released; otherwise empty.
+        members: the full paths of the members that were granted; otherwise empty.
+        waiting_acquires: other acquires of the same owner, which wait for this one to end.
+        has_waited: whether this acquire has waited for another acquire of the same owner.
+        deadlock_check_at: the time at which an acquire without a timeout must next call `is_deadlocked`.
     """
 
     deadlock_check_at: float = inf
@@ -118,201 +145,254 @@ class BaseAcquire:
 
     @property
     def first_position(self) -> int | None:
-        """How many members were ahead when it began to wait; None if that is unknown."""
+        """How many members were ahead when this acquire began to wait; None if that is unknown."""
         raise NotImplementedError
 
     def has_to_queue(self) -> bool:
-        """Return whether the owner neither holds nor acquires the lock yet. Call it before `reenter_or_register`."""
-        before = self._owners.get(self.keys[0])  # a lost hold stays there until it is cleaned up
-        return before is None or (isinstance(before, Hold) and before.loss() is not None)
+        """
+        Return whether the owner neither holds the lock nor is acquiring it. Call this before
+        `reenter_or_register`.
+        """
+        # A lost hold remains in the table until it is cleaned up.
+        entry = self._owners.get(self.keys[0])
+        return entry is None or (isinstance(entry, Hold) and entry.loss() is not None)
 
     def post(self, event: Event | None) -> None:
         """Send an event to this acquire; None only wakes it. Safe from any thread."""
         self.mailbox.put((event_itself, event, None, None))
 
     def next(self) -> Procedure[Event | None]:
-        """Wait for the next message, and return its event."""
+        """Wait for the next message in the mailbox, and return its event."""
         raise NotImplementedError
 
     def reenter_or_register(self) -> Procedure[Acquired | Stopped | None]:
         """
-        Re-enter the owner's hold, or return None if there is none and this acquire has to queue.
+        Re-enter the owner's hold if it has one. Otherwise, register this acquire in the `OwnerTable`.
 
-        In that case, other acquires of the same owner wait for this one until `unregister`. Otherwise they would wait
-        on the server for their own owner.
+        Other acquires of the same owner wait for a registered acquire until it calls `unregister`. If they
+        joined the lock's queue instead, they would wait there for their own owner.
+
+        Returns:
+            `Acquired` after a re-entry. `Stopped` if this acquire was stopped, as by a timeout, while it
+            waited for another acquire. None if it is registered, and must now join the lock's queue.
 
         Raises:
-            AlreadyHeldError: the lock is not reentrant, or the owner holds only some of the paths or took them one by
-                one, or another task on this event loop holds the lock, or another caller on this thread.
-            UpgradeError: as `find_paired_hold`.
-            GrantLostError: as `LostHolds.check`.
+            AlreadyHeldError: the owner holds the lock, but may not re-enter it. `_check_reentry` lists the
+                reasons.
+            UpgradeError: the owner holds the read lock, and would wait for the write lock forever.
+            GrantLostError: the owner has lost this lock, and has not released it.
         """
         owners = self._owners
         keys = self.keys
-        self._check_lost()  # before it waits for another acquire, or re-enters a hold that has replaced a lost one
+        # Check first: the loop may wait for another acquire, or re-enter a hold that has replaced the lost
+        # one.
+        self._check_lost()
+        # Only under these frameworks can a transaction keep a lock.
         if "django.db" in sys.modules or "sqlalchemy" in sys.modules:
             self.deadlock_check_at = clock.now() + waits.MAX_WAIT_S
             if keeping_transactions and self._take_over():
                 return Acquired(self.hold_ref[0].nodes, 0)
-        for key in sorted(keys):  # sorted, to prevent deadlocks
+        for key in sorted(keys):  # in one order, so that two multi-locks of an owner cannot deadlock
             while True:
-                found = owners.setdefault(key, self)
-                if found is self:
+                entry = owners.setdefault(key, self)
+                if entry is self:
                     break
-                if not isinstance(found, Hold):
-                    stop = yield from self._follow(found, key)
+                if not isinstance(entry, Hold):
+                    stop = yield from self._follow(entry, key)
                     if stop is not None:
                         return Stopped(stop.cause, None)
                     continue
-                # Before the other checks: another thread may be releasing the hold, which removes it from
-                # `owners` last.
-                is_whole = all(owners.get(other) is found for other in keys)
-                won = [found]
-                is_held = found.loss() is None
-                if is_held and found.grant_count:
-                    self._check_reentry(found, is_whole)
-                if is_held and found.add_grant(self, won):
-                    return Acquired(found.nodes, 0)
-                remove_if_same(owners, key, found)  # the hold has ended
+                # Read the table before the hold's state. Another thread may be releasing the hold, and
+                # removes it from the table last: so if a key is missing for that reason, the checks below see
+                # the release.
+                has_all_paths = all(owners.get(other_key) is entry for other_key in keys)
+                hold_ref = [entry]
+                is_held = entry.loss() is None
+                if is_held and entry.grant_count:
+                    self._check_reentry(entry, has_all_paths)
+                if is_held and entry.add_grant(self, hold_ref):
+                    return Acquired(entry.nodes, 0)
+                remove_if_same(owners, key, entry)  # the hold was released or lost
         self._check_lost()  # the loop may have been the first to notice a loss
         return None
 
     def is_deadlocked(self) -> bool:
-        """Return whether it has waited long enough beside a lock that a transaction keeps. Moves
-        `deadlock_check_at`."""
-        left_s = waits.remaining_wait_s([path for path, _, _ in self.keys])
-        self.deadlock_check_at = clock.now() + left_s
-        return left_s <= 0
+        """
+        Return whether this acquire should give up, because an open transaction may block it forever.
+
+        That is assumed once a transaction alone has kept a lock for `waits.MAX_WAIT_S`, if it is the caller's
+        transaction, or the lock has one of these paths. Also sets `deadlock_check_at` to the time of the next
+        check.
+        """
+        remaining_s = waits.remaining_wait_s([path for path, _, _ in self.keys])
+        self.deadlock_check_at = clock.now() + remaining_s
+        return remaining_s <= 0
 
     def unregister(self) -> None:
-        """Wake the other acquires of the same owner, since this one has ended. Safe to call twice."""
+        """Remove this finished acquire from the table, and wake the acquires that wait for it. Safe to call twice."""
         for key in self.keys:
             remove_if_same(self._owners, key, self)
-        for follower in list(self.waiting_acquires):
-            follower.post(None)
+        for acquire in list(self.waiting_acquires):
+            acquire.post(None)
 
     def find_paired_hold(self) -> Hold | None:
         """
-        Return the owner's hold on the other side of a read/write lock, if it can be kept together with the new one.
+        Return the owner's hold on the other side of this read/write lock; None if it has none.
+
+        An owner may hold both sides if it acquires the read lock under its write lock, or calls
+        ``try_upgrade`` under its read lock. The earlier hold is then the *paired hold*, for which the new
+        acquire does not wait.
 
         Raises:
-            UpgradeError: the owner holds the read lock and wants to wait for the write lock, which would deadlock.
-            AlreadyHeldError: the owner holds this path in another way, and would wait for itself; or another caller
-                on this thread holds the other side.
-            GrantLostError: as `LostHolds.check`.
+            UpgradeError: the owner holds the read lock, and would wait for the write lock forever.
+            AlreadyHeldError: the owner holds this path through another kind of lock, and would wait for
+                itself; or the other side is held by separate code that only shares this thread.
+            GrantLostError: the owner has lost this lock, and has not released it.
         """
         spec = self.spec
-        for path, rule, marker in spec.peer_markers:
+        for path, rule, marker in spec.peer_markers:  # the other kinds of member that can be in these queues
             hold = self._owners.find((path, marker, self.owner.key))
             if hold is None:
                 continue
+            # `sibling` marks the other side.
             if marker == spec.sibling and (spec.is_shared or self.is_upgrade):
                 self._check_caller(hold, are_readers=self.is_upgrade)
                 return hold
             if marker == spec.sibling:
                 raise UpgradeError(path)
-            if marker in rule.blockers or spec.more:
-                why = "this owner holds the read or write lock on this path; release that first"
-                raise AlreadyHeldError(path, why)
+            if marker in rule.blockers or spec.more:  # only a multi-lock has `more` paths
+                reason = "this owner holds the read or write lock on this path; release that first"
+                raise AlreadyHeldError(path, reason)
         self._check_lost()  # `find` may have been the first to notice a loss
         return None
 
     def _take_over(self) -> bool:
         """
-        Give the hidden locks that the caller's transactions keep on these paths to this owner; see `database.kept`.
+        Transfer to this owner the locks on these paths that only the caller's own transactions still hold.
 
-        Their owner does not matter, nor whether they are reentrant. Return whether this acquire has its grant. If not,
-        it may still be paired with one of them, as a reader is with its owner's write lock.
+        If the program acquires a kept lock again in the transaction that keeps it, it must not wait for
+        itself. So it takes over the hold, whoever the owner was, and even if the lock is not reentrant.
 
-        A lock that another request's session keeps is only given to its named owner.
+        A lock that the transaction of another request keeps is only taken over by the same named owner.
+
+        Returns:
+            Whether this acquire now has its grant. If not, a hold may still have been transferred, and become
+            its paired hold, as when a reader takes over a write lock.
 
         Raises:
-            AlreadyHeldError: it would wait for a hidden lock that has only some of its paths.
+            AlreadyHeldError: this multi-lock would wait for a kept lock that has only some of its paths.
         """
         owners = self._owners
         rule = self.spec.rule
         paths = [path for path, _, _ in self.keys]
-        found = list(kept_locks_on(paths))
-        own = [kept.hold for kept in found if kept.belongs_to_caller()]
+        kept_locks = list(kept_locks_on(paths))
+        callers_holds = [kept.hold for kept in kept_locks if kept.belongs_to_caller()]
         with _taking_over:
-            for kept in found:
+            for kept in kept_locks:
                 hold = kept.hold
-                spec = kept.grant._spec
-                if (
-                    owners.get(hold.keys[0]) is not hold or not kept.is_held_only_by_transaction
-                ):  # as on another store
+                kept_spec = kept.grant._spec
+                # Skip a lock that is held through another client, as on another store, or not by the transaction alone.
+                if owners.get(hold.keys[0]) is not hold or not kept.is_held_only_by_transaction:
                     continue
-                if hold not in own:
+                if hold not in callers_holds:
+                    # Another request's transaction keeps it. That matters only if the transaction can stay
+                    # open while its thread serves this request, which would then re-enter the hold as the
+                    # same owner.
                     is_same_owner = hold.keys[0][2] == self.owner.key
                     if (
                         not (kept.transaction.may_outlive_request and is_same_owner)
                         or hold.is_held_by_other_task
                     ):
                         continue
-                    if self.owner.name is None:  # The thread's next request must wait like any other.
-                        owners.change_owner(hold, spec, f"name:{new_owner_key()}")
+                    if self.owner.name is None:
+                        # Give the hold to a new, unique owner, so that this request waits like any other.
+                        owners.change_owner(hold, kept_spec, f"name:{new_owner_key()}")
                         continue
-                covers = {key[:2] for key in self.keys} <= {key[:2] for key in hold.keys}
-                if rule.weight and not (covers and rule.weight <= spec.rule.weight):
+                # `key[:2]` is the path and the marker, without the owner.
+                covers_request = {key[:2] for key in self.keys} <= {key[:2] for key in hold.keys}
+                # Only a semaphore has a weight: the number of permits.
+                if rule.weight and not (covers_request and rule.weight <= kept_spec.rule.weight):
                     continue
-                if not covers and len(paths) > 1:
+                if not covers_request and len(paths) > 1:
                     raise AlreadyHeldError(self.spec.display_path, f"{kept.why_still_held}, and {_OVERLAP}")
                 if (
-                    owners.change_owner(hold, spec, self.owner.key)
-                    and covers
+                    owners.change_owner(hold, kept_spec, self.owner.key)
+                    and covers_request
                     and hold.add_grant(self, [hold])
                 ):
                     return True
         return False
 
     def _check_lost(self) -> None:
-        if lost := self._owners.lost_holds:
+        """Raise `GrantLostError` if the owner has lost this lock, and may still be working under it."""
+        if lost_holds := self._owners.lost_holds:
             try:
-                lost.check(self.spec, self.owner)
+                lost_holds.check(self.spec, self.owner)
             except GrantLostError:
-                self.unregister()  # else the owner's next try would still find this acquire
+                self.unregister()  # else the owner's next acquire would still find this one
                 raise
 
-    def _check_reentry(self, hold: Hold, is_whole: bool) -> None:
+    def _check_reentry(self, hold: Hold, has_all_paths: bool) -> None:
+        """
+        Raise `AlreadyHeldError` unless this acquire may re-enter its owner's hold.
+
+        It may not if another task of this event loop has acquired the hold, if the hold lacks some of the
+        paths, if the lock is not reentrant, or if the holder is separate code that only shares this thread.
+        """
         if hold.linger is not None and hold.is_idle:
-            hold.linger.resume()  # the task that has used it before does not hold it any more
+            # With ``linger=``, a hold outlives its last grant. The task that used it then no longer holds it.
+            hold.linger.resume()
         if hold.is_held_by_other_task:
             raise AlreadyHeldError(self.spec.display_path, HELD_BY_TASK)
-        if not is_whole:
-            why = "this owner holds some of these paths already, or took them one by one; release them first"
-            raise AlreadyHeldError(self.spec.display_path, why)
+        if not has_all_paths:
+            reason = (
+                "this owner holds some of these paths already, or took them one by one; release them first"
+            )
+            raise AlreadyHeldError(self.spec.display_path, reason)
         if not self.spec.is_reentrant:
-            why = "this owner holds it already, and the lock is not reentrant"
-            raise AlreadyHeldError(self.spec.display_path, why)
+            reason = "this owner holds it already, and the lock is not reentrant"
+            raise AlreadyHeldError(self.spec.display_path, reason)
+        # If the lock excludes its own kind, only the caller that holds it may re-enter it.
         if any(rule.marker in rule.blockers for _, rule in self.spec.queues):
             self._check_caller(hold)
             return
-        for (
-            path,
-            _,
-            marker,
-        ) in self.spec.peer_markers:  # Readers may be inside together, but not beside a writer.
-            if writing := self._owners.find((path, marker, self.owner.key)):
-                self._check_caller(writing)
+        # Separate callers may share a read lock, but not while one of them also holds the write lock.
+        for path, _, marker in self.spec.peer_markers:
+            if write_hold := self._owners.find((path, marker, self.owner.key)):
+                self._check_caller(write_hold)
 
     def _check_caller(self, hold: Hold, *, are_readers: bool = False) -> None:
-        """Refuse a caller that only shares a thread with the one that has this hold, or with one of its readers."""
-        why = why_separate(hold.caller, self.owner)
-        if why or (are_readers and hold.caller is not None):
+        """
+        Raise `AlreadyHeldError` if the hold belongs to another caller, which only shares its thread with this
+        one.
+
+        One thread, and so one owner, can run separate *callers*, such as the calls of a thread pool, or
+        greenlets. They must not be inside the lock together. It is enough that one of the hold's grants is
+        this caller's, unless `must_own_all_grants` is set. An upgrade sets it, since no other reader may be
+        inside with the writer.
+        """
+        first_conflict = why_separate(hold.caller, self.owner)
+        if first_conflict or (are_readers and hold.caller is not None):
             callers: list[Caller | None] = [grant._caller for grant in hold.open_grants()] or [hold.caller]
-            whys = [why_separate(caller, self.owner) for caller in callers]
-            if any(whys) if are_readers else all(whys):
-                raise AlreadyHeldError(self.spec.display_path, next(filter(None, whys)))
+            conflicts = [why_separate(caller, self.owner) for caller in callers]
+            if any(conflicts) if are_readers else all(conflicts):
+                raise AlreadyHeldError(self.spec.display_path, next(filter(None, conflicts)))
 
     def _follow(self, other: BaseAcquire, key: HoldKey) -> Procedure[Stop | None]:
         """
-        Wait until another acquire of the same owner has ended. Return a `Stop` if one comes first.
+        Wait until `other`, an acquire of the same owner, is no longer registered under `key`.
+
+        Return None then. Return a `Stop` if this acquire must end first, as after a timeout or a
+        cancellation.
 
         Raises:
-            UpgradeError, AlreadyHeldError: as `find_paired_hold`.
+            UpgradeError, AlreadyHeldError: the owner holds this path in a way that would make it wait for itself.
+            GrantLostError: the owner has lost this lock, and has not released it.
         """
         paired_hold = self.find_paired_hold() if self.spec.peer_markers else None
         if paired_hold is not None and self.spec.is_shared and not other.spec.more:
+            # The other reader would wait in the queue for its owner's write lock. Make it use that hold
+            # instead.
             other.post(Stop(HasPairedHold()))
         self.has_waited = True
         if paired_hold is not None and self.is_upgrade and not other.is_try:

@@ -1,4 +1,7 @@
-"""`Driver`: a kind of store, how its clients are recognised, and what it can do."""
+"""
+`Driver` describes a kind of store, such as ZooKeeper or Redis: which clients are meant for it, and what it
+can do.
+"""
 
 from abc import ABC, abstractmethod
 from functools import lru_cache
@@ -6,19 +9,20 @@ from functools import lru_cache
 
 class Driver(ABC):
     """
-    One object for each kind of store; `drivers` lists them.
+    The description of one kind of store. There is one object for each kind, and the module `drivers` lists
+    them.
 
-    Recipes and commands ask it what the store can do, and never which one it is. To load a driver must not load the
-    store's library: its methods import that.
+    Recipes and commands ask the driver what the store can do, and never which store it is. Importing a driver
+    must not import the store's client library: the driver's methods do that.
     """
 
-    #: In the output of commands, such as "redis".
+    #: The store's name in the output of commands, such as "redis".
     name: str
 
-    #: What messages call one of its servers.
+    #: The word for one of the store's servers in messages.
     server: str = "server"
 
-    #: Whether a holder can be asked to give its lock back.
+    #: Whether an operator can request that a holder releases its lock.
     can_revoke: bool = False
 
     #: Whether waiters always get the lock in the order in which they came.
@@ -27,7 +31,8 @@ class Driver(ABC):
     #: Whether a grant can tie a transaction of the user's database to the lock.
     can_fence: bool = False
 
-    #: Whether it has a tree of znodes with sessions. Dialects, ACLs, notes, the history and most recipes need that.
+    #: Whether the store has a tree of znodes with sessions. Dialects, ACLs, holders' notes, the history and
+    #: most recipes need that.
     has_znodes: bool = False
 
     @abstractmethod
@@ -35,10 +40,15 @@ class Driver(ABC):
         """Return whether a ``client=`` is meant for this store, by its scheme or type. It may still be unusable."""
 
     def check_exists(self, client: object) -> None:  # noqa: B027 - most stores have nothing to check
-        """For commands that only look: raise `ConfigError` if connecting would create an empty store."""
+        """
+        Raise `ConfigError` if connecting would create an empty store. Commands that only read call this.
+        """
 
     def wrong_store_warning(self, client: object) -> str:
-        """For commands that have found nothing: return why the client may lead to the wrong place, or ""."""
+        """
+        Return a warning if the client may point to the wrong store, else "". For commands that have found
+        nothing.
+        """
         return ""
 
     def __repr__(self) -> str:
@@ -47,11 +57,12 @@ class Driver(ABC):
 
 def is_from_package(client: object, *packages: str) -> bool:
     """Return whether the class of a client, or one of its bases, is from one of these packages. Imports nothing."""
-    cls: type = client.__class__  # which sees through tracing proxies
+    cls: type = client.__class__  # unlike `type`, this sees through tracing proxies
     return _is_from(cls, packages)
 
 
 @lru_cache(maxsize=128)
 def _is_from(cls: type, packages: tuple[str, ...]) -> bool:
-    modules = (f"{kind.__module__}." for kind in cls.__mro__)
+    """Return whether a class, or one of its bases, is defined in one of these packages."""
+    modules = (f"{base.__module__}." for base in cls.__mro__)
     return any(module.startswith(f"{package}.") for module in modules for package in packages)

@@ -1,18 +1,23 @@
 """
-A generator under `locked` as the owner of its lock.
+Makes a generator that is decorated with `locked` the owner of its lock.
 
-The thread cannot be the owner: a web server advances many generators on each thread of its pool, and they would
-re-enter each other's locks. So the generator has a key of its own, and these acquires re-enter:
+An *owner* is identified by a key, and an acquire with the holder's key re-enters the lock instead of waiting.
+Usually the owner is the *runner*: the thread or task that runs the code. For a generator that would be wrong:
+a web server advances many generators on each thread of its pool, and they would re-enter each other's locks.
 
-- the generator's, if the code that starts it holds the lock already;
-- those within a step of the generator, on whichever thread or task that runs;
-- those of the code that has taken its last value, such as the body of a ``for`` loop, and of the generators that
-  this code starts. These share the first generator's key from then on, since they may outlast it.
+So a generator has a key of its own. A *step* is its run from one ``yield`` to the next, and its *consumer* is
+the code that has received its last value, such as the body of a ``for`` loop. A *plain* generator is one that
+is not async. These acquires re-enter the lock:
 
-That consumer is a task, or one job of a thread. A pool's next job on the same thread is another one: it has a copy of
-the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
+- the generator's own, if the code that starts it holds the lock already;
+- an acquire within a step of the generator, on whichever thread or task that runs;
+- an acquire by the consumer, or by a generator that the consumer starts. Such a generator shares the first
+  generator's key from then on, since it may outlast the first.
 
-Some separate callers cannot be told from that consumer, and re-enter too:
+The consumer is a task, or one job of a thread. A pool's next job on the same thread is another caller: it has
+a copy of the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
+
+Some separate callers cannot be distinguished from the consumer, and re-enter too:
 
 - another job on the same thread of any other pool, such as `multiprocessing.pool.ThreadPool`;
 - async generators that one task starts and hands to other tasks;
@@ -32,49 +37,52 @@ from typing import Any
 from zkcoord._lock.identity import Owner, new_owner_key
 from zkcoord._runtime.private_names import missing_error
 
-#: Maps each thread or task to the generators whose locks it may re-enter now, the innermost last. It is usually empty.
+#: For each runner's key, the generators whose locks it may re-enter now, the innermost last. It is usually
+#: empty.
 generators_by_runner: dict[str, list[GeneratorOwner]] = {}
 
-#: The plain generators whose last value was taken in this context, the newest first. Some may have gone on since.
+#: The plain generators whose last value was received in this context, the newest first. Some may have resumed
+#: since.
 consumed: ContextVar[tuple[GeneratorOwner, ...]] = ContextVar("zkcoord_consumed", default=())
 
 
 class GeneratorOwner:
     """
-    One generator.
+    The owner's key of one generator, and who runs or consumes that generator now.
 
     Attributes:
-        is_acquiring: True until it has its lock.
-        is_suspended: whether the consumer of a plain generator runs now.
+        key: the key under which the generator acquires its lock.
+        is_acquiring: True until the generator has its lock.
+        is_suspended: whether a plain generator is at a ``yield``, so that its consumer runs now.
     """
 
     def __init__(self) -> None:
         self.key = new_owner_key()
         self.is_acquiring = True
         self.is_suspended = False
-        self._runner = ""
-        self._work_item: object = None
+        self._runner = ""  # the key of the runner of the latest step
+        self._work_item: object = None  # the executor's job that received the last value, if there is one
 
     def join(self, runner: Owner) -> None:
-        """Note that this thread or task runs a step of the generator."""
+        """Record that this thread or task runs a step of the generator, and so may re-enter its lock."""
         self.leave()
         self._runner = runner.key
         self.is_suspended = False
         generators_by_runner.setdefault(runner.key, []).append(self)
 
     def suspend(self) -> None:
-        """Note that a plain generator has given a value to the calling code."""
+        """Record that a plain generator has yielded a value to the calling code, which becomes its consumer."""
         self.leave()
         consumed.set((self, *(other for other in consumed.get() if other.is_suspended)))
         self._work_item = current_work_item()
         self.is_suspended = True
 
     def is_consumed_by(self, runner: Owner) -> bool:
-        """Whether the calling code has taken the last value of this generator, which is among the `consumed`."""
+        """Return whether the calling code is this generator's consumer. The generator must be among the `consumed`."""
         return self.is_suspended and self._runner == runner.key and self._work_item == current_work_item()
 
     def leave(self) -> None:
-        """Undo `join`. Safe to call twice."""
+        """Record that nobody runs or consumes the generator now. Safe to call twice."""
         self.is_suspended = False
         generators = generators_by_runner.get(self._runner, [])
         if self in generators:
@@ -84,19 +92,24 @@ class GeneratorOwner:
 
 
 def current_work_item() -> object:
-    """Return a reference to the job that this thread runs for a `ThreadPoolExecutor`, or None."""
+    """
+    Return a weak reference to the job that this thread runs for a `ThreadPoolExecutor`; None if it runs none.
+
+    Raises:
+        ConfigError: this Python lacks the private name by which the job is found on the stack.
+    """
     executors: Any = sys.modules.get("concurrent.futures.thread")
     if executors is None or "ThreadPoolExecutor" not in vars(executors):  # another thread may be importing it
         return None
     try:
-        run = executors._WorkItem.run.__code__
+        run_code = executors._WorkItem.run.__code__
     except AttributeError:
         raise missing_error(
             "concurrent", "_WorkItem.run", "keep a pool's jobs out of a generator's lock"
         ) from None
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_code is run:
+        if frame.f_code is run_code:
             return weakref.ref(frame.f_locals["self"])
         frame = frame.f_back
     return None
@@ -104,15 +117,22 @@ def current_work_item() -> object:
 
 def generators_of(runner: Owner) -> list[GeneratorOwner]:
     """Return the generators whose locks the calling thread or task may re-enter, the innermost first."""
-    stepping = generators_by_runner.get(runner.key, [])[::-1]
-    return stepping + [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
+    running = generators_by_runner.get(runner.key, [])[::-1]
+    return running + [generator for generator in consumed.get() if generator.is_consumed_by(runner)]
 
 
 def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[[str], bool]) -> Owner:
     """
-    Return the owner for an acquire by a thread or task.
+    Return the owner for an acquire by a thread or task: `runner` itself, or a copy with a generator's key.
 
-    `holds` tells whether a key's owner has the lock, and `refuses` whether another task keeps the caller out of it.
+    A generator that holds the lock comes first, so that the acquire re-enters it. Otherwise, a generator that
+    is acquiring its own lock uses its own key, unless the runner holds that lock already.
+
+    Args:
+        runner: the calling thread or task.
+        holds: returns whether the owner with a given key has the lock.
+        refuses: returns whether the caller may not re-enter that owner's lock, since another task has
+            acquired it.
     """
     generators = generators_of(runner)
     if not generators:
@@ -120,7 +140,7 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
     is_acquiring = generators[0].is_acquiring
     for generator in generators:
         if is_acquiring and generator.is_suspended and refuses(generator.key):
-            continue  # a task has a copy of its parent's `consumed`
+            continue  # a task has a copy of its parent's `consumed`, but is not the consumer
         if holds(generator.key):
             if is_acquiring:
                 generators[0].key = generator.key

@@ -1,4 +1,9 @@
-"""Refuses an acquire that would wait for the ``zkcoord run`` around this process; see `outer_runs`."""
+"""
+Refuses an acquire that would wait for the ``zkcoord run`` command that has started this process.
+
+That command holds a lock until this process ends, so waiting for the same lock would deadlock. The module
+`outer_runs` finds such commands; this one reads the lock's *members*, which are its holders and waiters.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -22,9 +27,13 @@ _MAY_DEADLOCK = (
 
 async def check_not_held_by_run_async(lock: Any, spec: Spec, limit_s: float | None) -> None:
     """
-    Raise `AlreadyHeldError` if it would. This asks the store only if a surrounding `run` holds the same path.
+    Raise `AlreadyHeldError` if acquiring `lock` would wait for a surrounding ``zkcoord run``.
 
-    Another POSIX session only gets a warning, since a daemon cannot be told from a command under ``su -c``.
+    `timeout_s` is the acquire's timeout. An acquire that does not wait is never refused. The store is only
+    read if a surrounding command holds a lock with the same path.
+
+    A process in another POSIX session than the command's gets at most a warning, since a daemon cannot be
+    distinguished from a command under ``su -c``.
     """
     if limit_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.queues):
         return
@@ -37,10 +46,11 @@ async def check_not_held_by_run_async(lock: Any, spec: Spec, limit_s: float | No
                 log.warning("acquire.behind_run", path=spec.display_path, hint=_MAY_DEADLOCK)
 
 
-async def _would_wait(lock: Any, spec: Spec, limit_s: float | None) -> bool:
-    timeout = _READ_S if limit_s is None else min(_READ_S, max(limit_s, 1.0))
+async def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) -> bool:
+    """Read the lock's queue, and return whether a new acquire would wait until a surrounding ``run`` has ended."""
+    timeout = _READ_S if acquire_timeout_s is None else min(_READ_S, max(acquire_timeout_s, 1.0))
     members = await lock.queue(timeout=timeout)
     permits = spec.rule.limit or 0
-    if spec.rule.weight and not permits and members:  # The semaphore follows the recorded limit.
+    if spec.rule.weight and not permits and members:  # a semaphore that uses the limit stored on the server
         permits = await lock.available(timeout=timeout) + sum(member.weight for member in members)
     return would_wait_for_run(members, spec.rule, permits)

@@ -1,4 +1,4 @@
-"""What an acquire says on every store if it fails because its own process is too busy."""
+"""The error text and the warning, on every store, for an acquire that fails because its own process is too busy."""
 
 from weakref import WeakKeyDictionary
 
@@ -9,21 +9,24 @@ from zkcoord.errors import ZkCoordError
 
 log: EventLog = get_logger("acquire")
 
-#: Each client warns at most once in so many seconds, since a whole batch fails together.
+#: Minimum seconds between two warnings of one client, since a whole batch of acquires fails together.
 _WARN_EVERY_S = 60.0
 
+# For each client, the time from which it may warn again.
 _warns_from: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
 def explain_overload[E: ZkCoordError](error: E, path: str, waited_s: float, client: object) -> E:
-    """Return `error` with a text that names the process as the cause. Warn, too: retries hide errors."""
+    """
+    Change the text and notes of `error` to name this process as the cause, and return it.
+
+    Also log a warning, since a program that retries would hide the error.
+    """
     cause = "the server answers, but this process was too busy"
-    advice = (
-        f"{path} may be free: take fewer locks at a time, do not block the event loop, or allow more time"
-    )
+    hint = f"{path} may be free: take fewer locks at a time, do not block the event loop, or allow more time"
     error.args = (f"the lock was not acquired within {waited_s:.2f} s: {cause}",)
-    error.__notes__ = [advice]
+    error.__notes__ = [hint]
     if clock.now() >= _warns_from.get(client, float("-inf")):
         _warns_from[client] = clock.now() + _WARN_EVERY_S
-        log_later(log, "acquire.overloaded", path=path, problem=cause, hint=advice)
+        log_later(log, "acquire.overloaded", path=path, problem=cause, hint=hint)
     return error

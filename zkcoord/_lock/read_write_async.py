@@ -49,8 +49,9 @@ class AsyncBaseReadWriteLock[L: AsyncBaseLock[Any], G: AsyncGrant](ByPublicName)
             ConnectionLostError: no answer within 1 s; on ZooKeeper, a third of the session timeout if that is less.
         """
         write: AsyncBaseLock[G] = self.write
-        owner = write._owner().key
-        if all(write._find_hold(side._spec.hold_keys(owner)[0]) is None for side in (self.read, write)):
+        owner_key = write._owner().key
+        # The owner must hold the read lock, or already the write lock.
+        if all(write._find_hold(side._spec.hold_keys(owner_key)[0]) is None for side in (self.read, write)):
             raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
         try:
             return await write._acquire(0.0, [], is_upgrade=True)

@@ -1,12 +1,17 @@
 """
-The stored form of a reservation at PATH. No I/O.
+The paths and records in which a reservation at PATH is stored. No I/O.
 
-``PATH/%line`` is an ordinary lock, which orders the callers and supplies the tokens. Its records are the places,
-``PATH/%place-TOKEN``, and the pauses, ``PATH/%pause-ID``. No name is used twice: a new znode starts at version 0 again,
-so a late delete could hit it. `zkcoord.quote` never returns these names.
+A *reservation* is held by names instead of processes, and so outlives a process. A *place* is one name's hold
+on it, and a *pause* keeps new places from being granted. Each is stored as a *record*, a small value at a
+path, which can have a lifetime.
 
-A call that must wait holds the lock ``PATH/%names/HASH``, so that only one call of a name stands in line. That lock has
-no records, and no count depends on it.
+``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing
+tokens. The places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``. No record's name is
+used twice: a new znode starts at version 0 again, so a late delete could hit it. `zkcoord.quote` never
+returns these names.
+
+A call that must wait holds its *name lock*, ``PATH/%names/HASH``, so that only one call of each name waits
+for the queue lock. A name lock has no records, and no count depends on it.
 """
 
 import re
@@ -23,13 +28,17 @@ PLACE_PREFIX = "/%place-"
 PAUSE_PREFIX = "/%pause-"
 NAME_LOCKS_SEGMENT = "%names"
 
-#: How each record begins. The number is its lifetime from its last write; 0 = for ever. Lua reads this, too.
+#: How each record begins. The number is its lifetime in ms from its last write; 0 = forever. Lua reads this,
+#: too.
 LIFETIME_PATTERN = '{"v":1,"recipe":"reservation","ttl_ms":([0-9]+)'
 _LIFETIME = re.compile(LIFETIME_PATTERN.encode())
 
-#: Why a reservation is read. To "take" needs the newest records, the server's time, and a path without another use. To
-#: "give back" needs only those records. To "show" needs no right to write, and then may go by this host's clock.
-#: To "renew", or to see whether a place has ended, is as to "take", whatever else uses the path.
+#: Why a reservation's records are read, which decides what the read must provide:
+#:
+#: - "take" acquires a place. It needs the newest records, the server's time, and a path without another use.
+#: - "renew" extends a place, or checks whether it has expired. It needs the same, whatever else uses the path.
+#: - "give back" releases a place. It needs only the newest records.
+#: - "show" displays the places. It needs no right to write, and may then use this host's clock.
 type ReadPurpose = Literal["take", "renew", "give back", "show"]
 
 
@@ -40,11 +49,17 @@ class RecordsSnapshot(NamedTuple):
     now_ms: int
 
     def expired(self) -> dict[str, StoredRecord]:
-        return {path: one for path, one in self.records.items() if is_expired(one, self.now_ms)}
+        """Return the records that had expired when they were read, by path."""
+        return {path: record for path, record in self.records.items() if is_expired(record, self.now_ms)}
 
 
 class FirstPlace(NamedTuple):
-    """A reservation's first place, to write in one request. The server puts a new token between `head` and `tail`."""
+    """
+    A reservation's first place, which is written in one request.
+
+    The record's data is `head`, a new token that the server inserts, and `tail`. `version` is the record's
+    version.
+    """
 
     head: bytes
     tail: bytes
@@ -57,33 +72,39 @@ def is_reservation_record(path: str) -> bool:
 
 
 def queue_lock_of(record: str) -> str:
-    """Return the lock that the path of a place or a pause belongs to."""
+    """Return the path of the queue lock, given the path of a place or a pause."""
     return parent(record) + QUEUE_LOCK_SUFFIX
 
 
 def name_lock_path(path: str, holder: str) -> str:
+    """Return the path of the name lock for the name `holder`, in the reservation at `path`."""
     return f"{path}/{NAME_LOCKS_SEGMENT}/{sha256(holder.encode()).hexdigest()[:32]}"
 
 
 def is_name_lock(path: str) -> bool:
-    """Whether a path is that of a name's lock. Listings leave these out."""
+    """Whether a path is that of a name lock. Listings leave these locks out."""
     return f"/{NAME_LOCKS_SEGMENT}/" in path
 
 
 def has_holder_name(holder: str, data: bytes) -> bool:
-    """Whether the data of a member of the line has this name. `Member.label` may be cut short."""
+    """
+    Whether the data of a holder or waiter of the queue lock has the name `holder` as its label.
+
+    This reads the data itself, since `Member.label` may be cut short.
+    """
     return identity.decode(data).get("label") == holder
 
 
 def expires_at_ms(record: StoredRecord) -> int | None:
     """Return when a record expires; None if it never does, or this release cannot read it."""
-    found = _LIFETIME.match(record.data)
-    return record.changed_ms + int(found[1]) if found and int(found[1]) else None
+    match = _LIFETIME.match(record.data)
+    return record.changed_ms + int(match[1]) if match and int(match[1]) else None
 
 
 def is_expired(record: StoredRecord, now_ms: int) -> bool:
-    return (end := expires_at_ms(record)) is not None and end <= now_ms
+    return (expires_ms := expires_at_ms(record)) is not None and expires_ms <= now_ms
 
 
 def other_use_error(path: str) -> QueueConflictError:
+    """Return the error for a reservation whose path is already used for something else."""
     return QueueConflictError(path, (), "a lock, a job or another recipe, so it cannot be a reservation")

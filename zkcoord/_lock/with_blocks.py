@@ -1,18 +1,24 @@
 """
-Which grant an exit releases, if one object is in several ``with`` blocks at once.
+Finds the ``with`` block that an exit belongs to, if one lock object is in several blocks at once.
 
-Python does not tell ``__exit__`` which ``__enter__`` it belongs to. `find_exiting_block` takes the first of these:
+Each block has its own grant, which the exit must release. But Python does not tell ``__exit__`` which
+``__enter__`` it belongs to. So each ``__enter__`` records a `WithBlock`, and `find_exiting_block` takes the
+first of these:
 
-1. The only open entry.
-2. The entry that the same frame has made, as in a ``with`` statement.
-3. The entry that was made through the same *carriers*: the exit stacks, wrapping context managers and generators among
-   the callers. They can take a block to another thread or task, and end blocks in any order.
-4. The newest entry of the same thread or task.
+1. The only open block.
+2. The block that the exiting frame itself has entered, as in a ``with`` statement.
+3. The block that was entered through the same *carriers*. These are the exit stacks, wrapping context
+   managers and generators on the call stack. They can carry a block to another thread or task, and end blocks
+   in any order.
+4. The newest block of the same *runner*, which is the thread or task.
 
 Rule 4 is a guess. It applies to a stack from ``pop_all()``, a wrapper with ``__slots__`` and an exit inside
-`asyncio.shield`. If one generator or coroutine function enters and exits by hand, its calls can also be confused.
+`asyncio.shield`. If one generator or coroutine function enters and exits *by hand*, that is without a
+``with`` statement, its calls can also be confused.
 
-An entry keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
+A `WithBlock` keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
+So a frame is identified by its *call site*: its address and its code. A later call of the same function can
+get the same address, and much of this module deals with that.
 """
 
 import sys
@@ -28,11 +34,14 @@ from zkcoord._lock.identity import running_greenlet, running_task
 #: A frame's address and code. Once the frame has ended, the next call of its function may get the same address.
 type CallSite = tuple[int, CodeType]
 
-#: A generator's place and current instruction, or a context manager.
+#: A generator's call site and current instruction, or a weak reference to a context manager.
 type Carrier = tuple[CallSite, int] | ref[Any]
 
+#: The code flags of generators, plain or async.
 _GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
+#: The code flags of the functions that can await another.
 _AWAITING = _GENERATOR | CO_COROUTINE
+#: A frame with one of these names is taken for a method of a context manager or an exit stack.
 _MANAGER_METHODS = frozenset(
     ("__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context")
 )
@@ -40,15 +49,20 @@ _MANAGER_METHODS = frozenset(
 
 class WithBlock:
     """
-    An open block. Create it directly in ``__enter__`` or ``__aenter__``.
+    An open ``with`` block. Create it directly in ``__enter__`` or ``__aenter__``, whose caller it inspects.
 
     Attributes:
-        by: the thread or task that has entered it.
-        watch: kept until the exit. For threads, only a ``with`` statement has one; see `zkcoord._runtime.exits`.
-        leaving: the first thread or task that has left it, as "by".
-        place: the frame that has entered it, if there is one.
-        instruction: where that frame was; None if it is known not to be at a ``with`` statement.
-        within: the task or greenlet within the thread, for an entry without a ``with`` statement.
+        entered_by: the thread or task that has entered the block.
+        exit_watch: cleans up if Ctrl-C skips the exit, for as long as it is kept here. For threads, only a
+            ``with`` statement has one.
+        leaving: under the key "by", the first thread or task that has begun to leave the block. It is a dict
+            because `setdefault` is atomic.
+        call_site: the frame that has entered the block; None if C code has.
+        instruction: the offset at which that frame was; None if it is known not to be at a ``with``
+            statement.
+        carriers: the carriers on the stack when the block was entered, the innermost first. Not recorded for
+            an ordinary ``with`` statement of a thread.
+        within: the task or greenlet within the thread, for a block that a thread has entered in another way.
     """
 
     call_site: CallSite | None = None
@@ -77,7 +91,7 @@ class WithBlock:
 
     @property
     def is_in_generator(self) -> bool:
-        """Whether it is known to be a ``with`` statement in a generator."""
+        """Whether the block is known to be a ``with`` statement in a generator."""
         return (
             self.exit_watch is not None
             and self.call_site is not None
@@ -87,132 +101,181 @@ class WithBlock:
 
 def find_exiting_block[T](entered: dict[T, WithBlock], by: object, is_anybodys: bool) -> list[T]:
     """
-    Return what an exit must release, in a list; empty if it cannot tell. Call it directly in the exit method.
+    Return the key of the block that an exit ends, in a list. The list is empty if no block matches.
 
-    The same thread or task may call this again and gets the same result; others do not get it any more.
+    Call this directly in the exit method, whose caller it inspects. The same thread or task may call it again
+    and gets the same result. No other thread or task gets that block any more.
 
     Args:
-        entered: the open blocks, oldest first. Other threads may change it meanwhile.
-        by: the thread or task that leaves.
-        is_anybodys: if no rule applies, take the newest of all.
+        open_blocks: the open blocks, oldest first, each under a key such as its grant. Other threads may
+            change the dict meanwhile.
+        runner: the thread or task that exits.
+        may_exit_any: if no rule applies, take the newest block, whoever has entered it.
     """
-    found = list(dict(entered).items())
-    if len(found) > 1:
-        held = {entry: one for one, entry in reversed(found) if entry.leaving.get("by", by) == by}
-        newest = list(held)
-        matches = newest
-        if len(newest) > 1:
+    candidates = list(dict(entered).items())
+    if len(candidates) > 1:
+        # Leave out the blocks that another thread or task is already leaving.
+        key_by_block = {
+            block: key for key, block in reversed(candidates) if block.leaving.get("by", by) == by
+        }
+        newest_first = list(key_by_block)
+        matches = newest_first
+        if len(newest_first) > 1:
             frame = sys._getframe(1).f_back
-            matches = _of_frame(newest, by, frame) or _of_callers(newest, by, frame)
-        found = [(held[entry], entry) for entry in (matches + newest if is_anybodys else matches)]
-    for one, entry in found:
-        if entry.leaving.setdefault("by", by) == by:
-            return [one]
+            matches = _of_frame(newest_first, by, frame) or _of_callers(newest_first, by, frame)
+        candidates = [
+            (key_by_block[block], block) for block in (matches + newest_first if is_anybodys else matches)
+        ]
+    for key, block in candidates:
+        if block.leaving.setdefault("by", by) == by:
+            return [key]
     return []
 
 
 def current_call_sites() -> set[CallSite]:
-    """Return the places of all callers."""
-    places = set()
+    """Return the call sites of all frames on the caller's stack."""
+    call_sites = set()
     frame = sys._getframe().f_back
     while frame is not None:
-        places.add((id(frame), frame.f_code))
+        call_sites.add((id(frame), frame.f_code))
         frame = frame.f_back
-    return places
+    return call_sites
 
 
-def _of_frame(entries: list[WithBlock], by: object, frame: FrameType | None) -> list[WithBlock]:
-    """Return the entries of this very frame, without those of ended frames that had its address."""
+def _of_frame(blocks: list[WithBlock], runner: object, frame: FrameType | None) -> list[WithBlock]:
+    """
+    Apply rule 2: return the blocks that the exiting `frame` has entered itself, in the order of `blocks`.
+
+    Blocks of earlier frames at the same address are left out, as far as they can be recognised.
+    """
     if frame is None:
         return []
     code = frame.f_code
-    place = id(frame), code
-    found = [one for one in entries if one.call_site == place and one.instruction is not None]
-    found = [one for one in found if one.instruction != frame.f_lasti or not _is_helper(frame, one, by)]
-    own = [one for one in found if one.entered_by == by]
-    if own == found or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
-        return found
+    call_site = id(frame), code
+    matches = [block for block in blocks if block.call_site == call_site and block.instruction is not None]
+    matches = [
+        block
+        for block in matches
+        if block.instruction != frame.f_lasti or not _is_helper(frame, block, runner)
+    ]
+    runners_matches = [block for block in matches if block.entered_by == runner]
+    # A generator can move to another runner, and any runner may close a generator or a coroutine.
+    if runners_matches == matches or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
+        return matches
     has_entered_here = any(
-        one.entered_by == by and one.call_site and one.call_site[1] is code for one in entries
+        block.entered_by == runner and block.call_site and block.call_site[1] is code for block in blocks
     )
-    return own if has_entered_here else found
+    return runners_matches if has_entered_here else matches
 
 
-def _is_helper(frame: FrameType, entry: WithBlock, by: object) -> bool:
-    """Whether an entry and an exit at the same instruction count as two calls of a helper, rather than as one loop."""
+def _is_helper(frame: FrameType, block: WithBlock, runner: object) -> bool:
+    """
+    For a block that is entered and exited at one instruction: return whether two calls of a helper do that.
+
+    True means that the frame that entered the block is assumed to have ended, so that `frame` only has its
+    address. False means that a loop in one frame is assumed to do both.
+    """
     if frame.f_code.co_flags & CO_COROUTINE:
-        is_wrapped = _manager_frame(frame) is not None or any(isinstance(one, ref) for one in entry.carriers)
-        return is_wrapped or entry.entered_by != by  # a loop stays in its task
+        is_wrapped = _manager_frame(frame) is not None or any(
+            isinstance(carrier, ref) for carrier in block.carriers
+        )
+        return is_wrapped or block.entered_by != runner  # a loop stays in its task
     return not frame.f_code.co_flags & _GENERATOR
 
 
 def _manager_frame(frame: FrameType | None) -> FrameType | None:
-    """Return the innermost method of a context manager among a frame and its callers."""
+    """Return the innermost frame of a context manager's method among `frame` and its callers; None without one."""
     while frame is not None and frame.f_code.co_name not in _MANAGER_METHODS:
         frame = frame.f_back
     return frame
 
 
 def _of_callers(entries: list[WithBlock], by: object, frame: FrameType | None) -> list[WithBlock]:
-    """Return the entries that an exit from another frame may mean, the best first."""
-    own = [one for one in entries if one.entered_by == by]
+    """
+    Apply rules 3 and 4: return the blocks that an exit may end which `frame` has not entered, the best first.
+
+    `blocks` is ordered newest first. The blocks that share the most carriers with the exit are preferred. If
+    no block shares any, the result is the runner's own blocks.
+    """
+    runners_blocks = [block for block in entries if block.entered_by == by]
     carriers = _carriers(frame)
-    is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))  # a generator comes before any manager
-    if is_by_hand:  # a generator does not mean the blocks of the stack or wrapper that happens to run it
+    # A generator exits by hand if it is nearer to the exit than any context manager.
+    is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))
+    # It then ends one of its own blocks, not one of the stack or wrapper that happens to run it.
+    if is_by_hand:
         entries = _of_generator(entries, carriers[0])
-    shared = {one: _in_both(carriers, one.carriers) for one in entries}
-    most = max(map(len, shared.values()), default=0)
-    if not most:
-        return sorted(own, key=lambda one: one.is_in_generator)  # a generator leaves its blocks itself
-    related = [one for one in entries if len(shared[one]) == most]
-    if found := [one for one in related if one.entered_by == by]:
+    shared_carriers = {block: _in_both(carriers, block.carriers) for block in entries}
+    max_shared = max(map(len, shared_carriers.values()), default=0)
+    if not max_shared:
+        # A generator exits its own blocks.
+        return sorted(runners_blocks, key=lambda block: block.is_in_generator)
+    related = [block for block in entries if len(shared_carriers[block]) == max_shared]
+    if runners_related := [block for block in related if block.entered_by == by]:
         within = running_task() or running_greenlet()
-        return sorted(found, key=lambda one: one.within != within)
-    # A generator that exits by hand may have an ended one's address.
-    if is_by_hand and all(isinstance(one, tuple) for one in shared[related[0]]):
-        return sorted(own, key=lambda one: one.is_in_generator) or related
-    if any(isinstance(one, ExitStack | AsyncExitStack | tuple) for one in shared[related[0]]):
+        return sorted(runners_related, key=lambda block: block.within != within)
+    # Only generators are shared. One that exits by hand may just have the address of an ended generator.
+    if is_by_hand and all(isinstance(carrier, tuple) for carrier in shared_carriers[related[0]]):
+        return sorted(runners_blocks, key=lambda block: block.is_in_generator) or related
+    if any(
+        isinstance(carrier, ExitStack | AsyncExitStack | tuple) for carrier in shared_carriers[related[0]]
+    ):
         return related  # stacks and generators end their newest block first
-    # Others have entered this wrapper. If it is shared, the caller may have done so through another of its methods.
+    # Other runners have entered this wrapper. If it is shared, the caller may have entered its own block
+    # through another of the wrapper's methods.
     if len(related) > 1:
-        return own
-    running = current_call_sites()
-    plain = [one for one in own if not (one.carriers or one.is_in_generator)]
-    return [one for one in plain if one.instruction is None or one.call_site not in running] or related
+        return runners_blocks
+    running_call_sites = current_call_sites()
+    plain_blocks = [block for block in runners_blocks if not (block.carriers or block.is_in_generator)]
+    # A ``with`` statement whose frame is still on the stack will exit its block itself.
+    return [
+        block
+        for block in plain_blocks
+        if block.instruction is None or block.call_site not in running_call_sites
+    ] or related
 
 
-def _of_generator(entries: list[WithBlock], now: Carrier) -> list[WithBlock]:
-    """Return a generator's entries. Until it has moved past one, they may be an ended call's at the same address."""
-    for then in (carrier for one in entries for carrier in one.carriers):
-        if isinstance(now, tuple) and isinstance(then, tuple) and now[0] == then[0] and now[1] > then[1]:
-            return [one for one in entries if _in_both((now,), one.carriers)]
+def _of_generator(blocks: list[WithBlock], exiting: Carrier) -> list[WithBlock]:
+    """
+    Return the blocks that were entered through the generator that exits now, given as a carrier.
+
+    Return none unless the generator has moved past an instruction at which a block was entered. Until then,
+    the blocks may belong to an ended generator at the same address.
+    """
+    for entering in (carrier for block in blocks for carrier in block.carriers):
+        if (
+            isinstance(exiting, tuple)
+            and isinstance(entering, tuple)
+            and exiting[0] == entering[0]
+            and exiting[1] > entering[1]
+        ):
+            return [block for block in blocks if _in_both((exiting,), block.carriers)]
     return []
 
 
 def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrier, ...]:
-    """Return the carriers among a frame and its callers. `is_awaited`: stop at the event loop."""
-    found: tuple[Carrier, ...] = ()
+    """Return the carriers among a frame and its callers, the innermost first. `is_awaited` stops at the event loop."""
+    carriers: tuple[Carrier, ...] = ()
     while frame is not None:
         code = frame.f_code
         if is_awaited and not code.co_flags & _AWAITING:
             break
         if code.co_flags & _GENERATOR:
-            found += (((id(frame), code), frame.f_lasti),)
+            carriers += (((id(frame), code), frame.f_lasti),)
         elif code.co_name in _MANAGER_METHODS:
             with suppress(TypeError):  # it has `__slots__`, or is no method
-                found += (ref(frame.f_locals.get("self")),)
+                carriers += (ref(frame.f_locals.get("self")),)
         frame = frame.f_back
-    return found
+    return carriers
 
 
-def _in_both(of_exit: tuple[Carrier, ...], of_entry: tuple[Carrier, ...]) -> list[object]:
-    """Return the context managers, and the places of the generators, that an exit shares with an entry."""
-    found: dict[int, object] = {}  # by address: different wrappers may compare equal
-    for now, then in product(of_exit, of_entry):
-        if isinstance(now, ref):
-            if isinstance(then, ref) and now() is then():
-                found[id(now())] = now()
-        # At the same instruction, it may be another call of a helper; see `_is_helper`.
-        elif isinstance(then, tuple) and now[0] == then[0] and now[1] != then[1]:
-            found[id(now)] = now[0]
-    return list(found.values())
+def _in_both(exit_carriers: tuple[Carrier, ...], block_carriers: tuple[Carrier, ...]) -> list[object]:
+    """Return the carriers that an exit shares with a block: context managers, and the call sites of generators."""
+    shared: dict[int, object] = {}  # by address: different wrappers may compare equal
+    for exiting, entering in product(exit_carriers, block_carriers):
+        if isinstance(exiting, ref):
+            if isinstance(entering, ref) and exiting() is entering():
+                shared[id(exiting())] = exiting()
+        # The same generator, at another instruction. At the same one, it may be another call of a helper.
+        elif isinstance(entering, tuple) and exiting[0] == entering[0] and exiting[1] != entering[1]:
+            shared[id(exiting)] = exiting[0]
+    return list(shared.values())
