@@ -256,7 +256,7 @@ class BaseAcquire:
                 continue
             # `sibling` marks the other side.
             if marker == spec.sibling and (spec.is_shared or self.is_upgrade):
-                self._check_caller(hold, are_readers=self.is_upgrade)
+                self._check_caller(hold, must_own_all_grants=self.is_upgrade)
                 return hold
             if marker == spec.sibling:
                 raise UpgradeError(path)
@@ -361,7 +361,7 @@ class BaseAcquire:
             if write_hold := self._owners.find((path, marker, self.owner.key)):
                 self._check_caller(write_hold)
 
-    def _check_caller(self, hold: Hold, *, are_readers: bool = False) -> None:
+    def _check_caller(self, hold: Hold, *, must_own_all_grants: bool = False) -> None:
         """
         Raise `AlreadyHeldError` if the hold belongs to another caller, which only shares its thread with this
         one.
@@ -372,10 +372,10 @@ class BaseAcquire:
         inside with the writer.
         """
         first_conflict = why_separate(hold.caller, self.owner)
-        if first_conflict or (are_readers and hold.caller is not None):
+        if first_conflict or (must_own_all_grants and hold.caller is not None):
             callers: list[Caller | None] = [grant._caller for grant in hold.open_grants()] or [hold.caller]
             conflicts = [why_separate(caller, self.owner) for caller in callers]
-            if any(conflicts) if are_readers else all(conflicts):
+            if any(conflicts) if must_own_all_grants else all(conflicts):
                 raise AlreadyHeldError(self.spec.display_path, next(filter(None, conflicts)))
 
     def _follow(self, other: BaseAcquire, key: HoldKey) -> Procedure[Stop | None]:

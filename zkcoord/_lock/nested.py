@@ -26,7 +26,7 @@ _MAY_DEADLOCK = (
 )
 
 
-def check_not_held_by_run(lock: Any, spec: Spec, limit_s: float | None) -> None:
+def check_not_held_by_run(lock: Any, spec: Spec, timeout_s: float | None) -> None:
     """
     Raise `AlreadyHeldError` if acquiring `lock` would wait for a surrounding ``zkcoord run``.
 
@@ -36,14 +36,14 @@ def check_not_held_by_run(lock: Any, spec: Spec, limit_s: float | None) -> None:
     A process in another POSIX session than the command's gets at most a warning, since a daemon cannot be
     distinguished from a command under ``su -c``.
     """
-    if limit_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.queues):
+    if timeout_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.queues):
         return
     if locks_held_for_us():
-        if _would_wait(lock, spec, limit_s):
-            raise held_by_run_error(spec.display_path, limit_s)
-    elif limit_s is None:
+        if _would_wait(lock, spec, timeout_s):
+            raise held_by_run_error(spec.display_path, timeout_s)
+    elif timeout_s is None:
         with suppress(ZkCoordError):  # The acquire itself outlasts an outage.
-            if _would_wait(lock, spec, limit_s):
+            if _would_wait(lock, spec, timeout_s):
                 log.warning("acquire.behind_run", path=spec.display_path, hint=_MAY_DEADLOCK)
 
 

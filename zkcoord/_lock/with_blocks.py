@@ -70,9 +70,9 @@ class WithBlock:
     carriers: tuple[Carrier, ...] = ()
     within: object = None
 
-    def __init__(self, by: object, watch: object = None, is_awaited: bool = False) -> None:
-        self.entered_by = by
-        self.exit_watch = watch
+    def __init__(self, runner: object, exit_watch: object = None, is_awaited: bool = False) -> None:
+        self.entered_by = runner
+        self.exit_watch = exit_watch
         self.leaving: dict[str, object] = {}
         try:
             frame = sys._getframe(2)
@@ -83,7 +83,7 @@ class WithBlock:
         if is_awaited:
             self.instruction = frame.f_lasti
             self.carriers = _carriers(frame, is_awaited)
-        elif watch is not None and code.co_name not in _MANAGER_METHODS:
+        elif exit_watch is not None and code.co_name not in _MANAGER_METHODS:
             self.instruction = frame.f_lasti
         else:
             self.carriers = _carriers(frame)
@@ -99,7 +99,7 @@ class WithBlock:
         )
 
 
-def find_exiting_block[T](entered: dict[T, WithBlock], by: object, is_anybodys: bool) -> list[T]:
+def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_exit_any: bool) -> list[T]:
     """
     Return the key of the block that an exit ends, in a list. The list is empty if no block matches.
 
@@ -112,22 +112,22 @@ def find_exiting_block[T](entered: dict[T, WithBlock], by: object, is_anybodys: 
         runner: the thread or task that exits.
         may_exit_any: if no rule applies, take the newest block, whoever has entered it.
     """
-    candidates = list(dict(entered).items())
+    candidates = list(dict(open_blocks).items())
     if len(candidates) > 1:
         # Leave out the blocks that another thread or task is already leaving.
         key_by_block = {
-            block: key for key, block in reversed(candidates) if block.leaving.get("by", by) == by
+            block: key for key, block in reversed(candidates) if block.leaving.get("by", runner) == runner
         }
         newest_first = list(key_by_block)
         matches = newest_first
         if len(newest_first) > 1:
             frame = sys._getframe(1).f_back
-            matches = _of_frame(newest_first, by, frame) or _of_callers(newest_first, by, frame)
+            matches = _of_frame(newest_first, runner, frame) or _of_callers(newest_first, runner, frame)
         candidates = [
-            (key_by_block[block], block) for block in (matches + newest_first if is_anybodys else matches)
+            (key_by_block[block], block) for block in (matches + newest_first if may_exit_any else matches)
         ]
     for key, block in candidates:
-        if block.leaving.setdefault("by", by) == by:
+        if block.leaving.setdefault("by", runner) == runner:
             return [key]
     return []
 
@@ -190,27 +190,27 @@ def _manager_frame(frame: FrameType | None) -> FrameType | None:
     return frame
 
 
-def _of_callers(entries: list[WithBlock], by: object, frame: FrameType | None) -> list[WithBlock]:
+def _of_callers(blocks: list[WithBlock], runner: object, frame: FrameType | None) -> list[WithBlock]:
     """
     Apply rules 3 and 4: return the blocks that an exit may end which `frame` has not entered, the best first.
 
     `blocks` is ordered newest first. The blocks that share the most carriers with the exit are preferred. If
     no block shares any, the result is the runner's own blocks.
     """
-    runners_blocks = [block for block in entries if block.entered_by == by]
+    runners_blocks = [block for block in blocks if block.entered_by == runner]
     carriers = _carriers(frame)
     # A generator exits by hand if it is nearer to the exit than any context manager.
     is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))
     # It then ends one of its own blocks, not one of the stack or wrapper that happens to run it.
     if is_by_hand:
-        entries = _of_generator(entries, carriers[0])
-    shared_carriers = {block: _in_both(carriers, block.carriers) for block in entries}
+        blocks = _of_generator(blocks, carriers[0])
+    shared_carriers = {block: _in_both(carriers, block.carriers) for block in blocks}
     max_shared = max(map(len, shared_carriers.values()), default=0)
     if not max_shared:
         # A generator exits its own blocks.
         return sorted(runners_blocks, key=lambda block: block.is_in_generator)
-    related = [block for block in entries if len(shared_carriers[block]) == max_shared]
-    if runners_related := [block for block in related if block.entered_by == by]:
+    related = [block for block in blocks if len(shared_carriers[block]) == max_shared]
+    if runners_related := [block for block in related if block.entered_by == runner]:
         within = running_task() or running_greenlet()
         return sorted(runners_related, key=lambda block: block.within != within)
     # Only generators are shared. One that exits by hand may just have the address of an ended generator.
