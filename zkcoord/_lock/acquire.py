@@ -88,7 +88,8 @@ class OwnerTable(dict[HoldKey, "BaseAcquire | Hold"]):
         if any(self.get(key, hold) is not hold for key in new_keys):
             return False
         if new_keys != old_keys:
-            if any(self.find((path, marker, old_keys[0][2])) for path, _, marker in spec.peer_markers):
+            _, _, old_owner_key = old_keys[0]
+            if any(self.find((path, marker, old_owner_key)) for path, _, marker in spec.peer_markers):
                 return False
             hold.keys = new_keys
             self.update(dict.fromkeys(new_keys, hold))
@@ -298,7 +299,8 @@ class BaseAcquire:
                     # Another request's transaction keeps it. That matters only if the transaction can stay
                     # open while its thread serves this request, which would then re-enter the hold as the
                     # same owner.
-                    is_same_owner = hold.keys[0][2] == self.owner.key
+                    _, _, kept_owner_key = hold.keys[0]
+                    is_same_owner = kept_owner_key == self.owner.key
                     if (
                         not (kept.transaction.may_outlive_request and is_same_owner)
                         or hold.is_held_by_other_task
@@ -375,7 +377,8 @@ class BaseAcquire:
         if first_conflict or (must_own_all_grants and hold.caller is not None):
             callers: list[Caller | None] = [grant._caller for grant in hold.open_grants()] or [hold.caller]
             conflicts = [why_separate(caller, self.owner) for caller in callers]
-            if any(conflicts) if must_own_all_grants else all(conflicts):
+            is_refused = any(conflicts) if must_own_all_grants else all(conflicts)
+            if is_refused:
                 raise AlreadyHeldError(self.spec.display_path, next(filter(None, conflicts)))
 
     def _follow(self, other: BaseAcquire, key: HoldKey) -> Procedure[Stop | None]:

@@ -145,4 +145,6 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
             if is_acquiring:
                 generators[0].key = generator.key
             return runner._replace(key=generator.key)
-    return runner._replace(key=generators[0].key) if is_acquiring and not holds(runner.key) else runner
+    if is_acquiring and not holds(runner.key):
+        return runner._replace(key=generators[0].key)
+    return runner

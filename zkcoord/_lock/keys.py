@@ -35,5 +35,7 @@ def path_maker(key: object, signature: inspect.Signature, name: str) -> Callable
         bound.apply_defaults()
         return parsed_template.fill(bound.arguments)
 
-    constant_path = parsed_template.fill({}) if parsed_template.is_constant else ""
-    return (lambda *arguments, **keywords: constant_path) if parsed_template.is_constant else path_of
+    if parsed_template.is_constant:
+        constant_path = parsed_template.fill({})
+        return lambda *arguments, **keywords: constant_path
+    return path_of

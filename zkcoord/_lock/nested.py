@@ -19,6 +19,8 @@ log = get_logger("acquire")
 #: Longest wait for the list of the lock's members, in seconds.
 _READ_S = 10.0
 
+#: Seconds that this list may take even if the acquire's timeout is shorter.
+_MIN_READ_TIMEOUT_S = 1.0
 
 _MAY_DEADLOCK = (
     "the `zkcoord run` that has started this process holds the lock: if its command waits for this process, as under"
@@ -49,7 +51,9 @@ def check_not_held_by_run(lock: Any, spec: Spec, timeout_s: float | None) -> Non
 
 def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) -> bool:
     """Read the lock's queue, and return whether a new acquire would wait until a surrounding ``run`` has ended."""
-    timeout = _READ_S if acquire_timeout_s is None else min(_READ_S, max(acquire_timeout_s, 1.0))
+    timeout = (
+        _READ_S if acquire_timeout_s is None else min(_READ_S, max(acquire_timeout_s, _MIN_READ_TIMEOUT_S))
+    )
     members = lock.queue(timeout=timeout)
     permits = spec.rule.limit or 0
     if spec.rule.weight and not permits and members:  # a semaphore that uses the limit stored on the server

@@ -12,7 +12,11 @@ from zkcoord.errors import AcquireTimeoutError, inspection_hint
 def describe_process(data: bytes) -> str:
     """Describe a holder or waiter from the data of its entry on the store, escaped; empty if the data says nothing."""
     member = sole_holder("", 0, data)  # only to parse the data, so path and token do not matter
-    worker = f"task {member.task}" if member.task else member.thread and f"thread {member.thread}"
+    worker = None
+    if member.task:
+        worker = f"task {member.task}"
+    elif member.thread:
+        worker = f"thread {member.thread}"
     process = ", ".join(filter(None, (member.host, f"pid {member.pid}" if member.pid else None, worker)))
     if not (name := display_name_of(member)):
         return process

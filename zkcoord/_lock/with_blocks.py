@@ -242,13 +242,11 @@ def _of_generator(blocks: list[WithBlock], exiting: Carrier) -> list[WithBlock]:
     the blocks may belong to an ended generator at the same address.
     """
     for entering in (carrier for block in blocks for carrier in block.carriers):
-        if (
-            isinstance(exiting, tuple)
-            and isinstance(entering, tuple)
-            and exiting[0] == entering[0]
-            and exiting[1] > entering[1]
-        ):
-            return [block for block in blocks if _in_both((exiting,), block.carriers)]
+        if isinstance(exiting, tuple) and isinstance(entering, tuple):
+            exit_site, exit_instruction = exiting
+            entry_site, entry_instruction = entering
+            if exit_site == entry_site and exit_instruction > entry_instruction:
+                return [block for block in blocks if _in_both((exiting,), block.carriers)]
     return []
 
 
@@ -275,7 +273,10 @@ def _in_both(exit_carriers: tuple[Carrier, ...], block_carriers: tuple[Carrier, 
         if isinstance(exiting, ref):
             if isinstance(entering, ref) and exiting() is entering():
                 shared[id(exiting())] = exiting()
-        # The same generator, at another instruction. At the same one, it may be another call of a helper.
-        elif isinstance(entering, tuple) and exiting[0] == entering[0] and exiting[1] != entering[1]:
-            shared[id(exiting)] = exiting[0]
+        elif isinstance(entering, tuple):
+            exit_site, exit_instruction = exiting
+            entry_site, entry_instruction = entering
+            # At the same instruction, it may be another call of a helper, with the same address.
+            if exit_site == entry_site and exit_instruction != entry_instruction:
+                shared[id(exiting)] = exit_site
     return list(shared.values())
