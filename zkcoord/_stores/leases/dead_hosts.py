@@ -1,4 +1,8 @@
-"""Tells a dead host from a slow server: only the second acknowledges packets."""
+"""
+Distinguishes a dead host from a slow server, so that a client can give up a dead connection early.
+
+The host of a slow server still acknowledges TCP packets; a dead host does not.
+"""
 
 import errno
 import os
@@ -9,15 +13,20 @@ from contextlib import suppress
 
 from zkcoord import _platform
 
-#: Seconds without an acknowledgement after which a host is left. Linux repeats a lost first packet after one.
+#: Seconds without an acknowledgement after which a host is given up. Linux repeats a lost first packet after
+#: one second.
 DEAD_HOST_TIMEOUT_S = 2
 
-#: Of Linux's ``tcp_info``: ``tcpi_retransmits``, ``tcpi_last_data_recv`` and ``tcpi_last_ack_recv``.
+#: Reads three fields of Linux's ``tcp_info``: ``tcpi_retransmits``, ``tcpi_last_data_recv`` and
+#: ``tcpi_last_ack_recv``.
 _TCP_INFO = struct.Struct("=2xB49xII")
 
 
 def has_tcp_user_timeout() -> bool:
-    """Whether the kernel can limit that time. If not, the option would fail each connect."""
+    """
+    Return whether the kernel can limit the wait for an acknowledgement. If not, setting the option would fail
+    each connect.
+    """
     if _platform.IS_LINUX:
         with suppress(OSError, AttributeError), socket.socket() as probe:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * DEAD_HOST_TIMEOUT_S)  # type: ignore[attr-defined, unused-ignore]
@@ -26,24 +35,33 @@ def has_tcp_user_timeout() -> bool:
 
 
 def is_unacknowledged(descriptor: int) -> bool:
-    """Whether the kernel repeats a packet of this socket, and has heard nothing for `DEAD_HOST_TIMEOUT_S`. Only for
-    Linux."""
-    with socket.socket(fileno=socket.dup(descriptor)) as end:
-        info = end.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)  # type: ignore[attr-defined, unused-ignore]
-    repeats, *silent_ms = _TCP_INFO.unpack(info)
-    return bool(repeats and min(silent_ms) >= 1000 * DEAD_HOST_TIMEOUT_S)
+    """
+    Return whether the kernel repeats a packet of this socket, and has received nothing for
+    `DEAD_HOST_TIMEOUT_S`.
+
+    Only for Linux.
+    """
+    with socket.socket(fileno=socket.dup(descriptor)) as duplicate:
+        info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)  # type: ignore[attr-defined, unused-ignore]
+    retransmits, *silent_ms = _TCP_INFO.unpack(info)
+    return bool(retransmits and min(silent_ms) >= 1000 * DEAD_HOST_TIMEOUT_S)
 
 
 def dead_host_error() -> OSError:
-    """Return the error with which the kernel would have given such a connection up."""
+    """Return the error that the kernel would have raised for a connection to a dead host."""
     return OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
 def is_dead_host_error(answer: object) -> bool:
-    """Whether a request has failed because a database host or sentinel was unresponsive. Drivers give no code."""
+    """
+    Return whether a request has failed because a database host or a Redis sentinel was unresponsive.
+
+    Drivers give no error code for that, so this reads the error's text.
+    """
     if not isinstance(answer, Exception):
         return False
-    search = answer.__context__
-    if type(search).__name__ == "MasterNotFoundError":
-        return bool(re.search(r"(?<!\.)TimeoutError", str(search)))  # not a class among a client's settings
+    context = answer.__context__
+    if type(context).__name__ == "MasterNotFoundError":
+        # With a dot, it is a class among a client's settings.
+        return bool(re.search(r"(?<!\.)TimeoutError", str(context)))
     return os.strerror(errno.ETIMEDOUT) in str(answer)

@@ -1,11 +1,14 @@
 """
-Tells a server that refuses this client from one that is down: only the second is worth waiting for.
+Distinguishes a Redis or SQL server that refuses this client from one that is down, and makes the errors for
+both.
 
-Each store classifies its driver's errors as a `ErrorKind`. What follows from a verdict is the same on all stores.
+Only a server that is down, an *outage*, is worth waiting for. A *refusal* means that a setting or a
+permission is wrong, and becomes a `ConfigError`. Each store classifies its driver's errors as an `ErrorKind`.
+What follows from a kind is the same on all stores.
 
-If a running server returns the same unrecognized error for 3 s, and this client has never succeeded, the wait ends with
-a `ConfigError` that quotes the error. After the first success, such an error counts as an outage, unless it keeps
-zkcoord from creating one of its tables.
+If a running server returns the same unrecognized error for 3 s, and this client has never succeeded, the wait
+ends with a `ConfigError` that quotes the error. After the first success, such an error counts as an outage,
+unless it keeps zkcoord from creating one of its tables.
 """
 
 import re
@@ -16,11 +19,11 @@ from zkcoord._core.refusals import access_denied_error, is_closed_port
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError, ConnectionLostError
 
-#: An `UNKNOWN` error counts as a refusal once it has come so often, over so many seconds.
+#: An `UNKNOWN` error counts as a refusal once it has come this many times, over at least `_LASTS_S` seconds.
 _TIMES = 3
 _LASTS_S = 3.0
 
-#: Most different errors that are counted at a time.
+#: When more different errors than this are being counted, the counts start anew.
 _MOST_COUNTED = 16
 
 #: The attribute that `mark_never_succeeded` sets.
@@ -54,7 +57,7 @@ class BlockedError(Exception):
     The server is up, but makes zkcoord's statements wait.
 
     Attributes:
-        obstacle: cause and remedy; empty if the statement has only collided with another one.
+        reason: cause and remedy; empty if the statement has only collided with another one.
     """
 
     def __init__(self, obstacle: str) -> None:
@@ -77,7 +80,11 @@ def describe_error(error: BaseException) -> str:
 def connection_lost_error(
     text: str, note: str, *, maybe_applied: bool = False, hosts: str | None = None
 ) -> ConnectionLostError:
-    """Return the error for a server that did not answer. If the `note` tells of a closed port, that comes first."""
+    """
+    Return the error for a server that did not answer, with the message `text` and the details in `note`.
+
+    If `note` reports a closed port, the message begins with "connection refused", and a hint is added.
+    """
     note = " ".join(note.split())  # libpq's errors have several lines
     if not is_closed_port(note):
         return ConnectionLostError(text, maybe_applied, note=note, hosts=hosts)
@@ -88,14 +95,18 @@ def connection_lost_error(
 
 
 def no_reply_error(hosts: str) -> ConnectionLostError:
-    """Return the error for a wait whose time is over before any request has failed."""
+    """Return the error for a wait that has timed out before any request has failed."""
     return connection_lost_error(
         "the server did not answer in time", f"asked: {hosts}", maybe_applied=True, hosts=hosts
     )
 
 
 def rejection_error(error: Exception, rights: str = "") -> ConfigError:
-    """Return the error for a refusal. The driver's text is only a note, since the message may reach a web page."""
+    """
+    Return the error for a refusal. `hint` says which permissions to grant, if that is known.
+
+    The driver's text is only a note, since the message may reach a web page.
+    """
     text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS
     refused = access_denied_error(f"{text}. {rights}" if rights else text, describe_error(error))
     refused.__cause__ = error
@@ -103,13 +114,22 @@ def rejection_error(error: Exception, rights: str = "") -> ConfigError:
 
 
 def drop_tracebacks(error: BaseException | None, earlier: BaseException | None = None) -> None:
-    """Let an error and its context keep no frames. `earlier`, which the program is handling, stays as it is."""
+    """
+    Remove the tracebacks of an error and its chain of contexts, so that they keep no frames alive.
+
+    Stop at `outer_error`, which the program was handling already, and which stays as it is.
+    """
     while error is not None and error is not earlier:
         error = error.with_traceback(None).__context__
 
 
 def copy_for_raising(error: Exception) -> Exception:
-    """Return a copy of a refusal. The original is in variables of the callers, and raising it would close a cycle."""
+    """
+    Return a copy of a `ConfigError` to raise in its place; any other error is returned as it is.
+
+    The original is in variables of the callers, so its traceback would close a reference cycle if it were
+    raised.
+    """
     if type(error) is not ConfigError:
         return error
     fresh = copy(error).with_traceback(error.__traceback__)
@@ -120,8 +140,11 @@ def copy_for_raising(error: Exception) -> Exception:
 
 
 def mark_never_succeeded(error: Exception) -> None:
-    """Note that an error comes from a step that has never worked, whatever else has: `UnknownErrorCounter` always
-    counts it."""
+    """
+    Mark an error as coming from an operation that has never worked.
+
+    `UnknownErrorCounter` counts such an error even after other operations have succeeded.
+    """
     vars(error)[_UNTRIED] = True
 
 
@@ -129,11 +152,12 @@ class UnknownErrorCounter:
     """
     Counts `ErrorKind.UNKNOWN` errors until the first success.
 
-    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a running server
-    gives the same error again and again, the settings are the likely cause. After a success they are not.
+    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a
+    running server gives the same error again and again, the settings are the likely cause. After a success
+    they are not.
 
     Attributes:
-        is_over: set at the first success.
+        has_succeeded: set by the counter's user at the first success.
     """
 
     def __init__(self) -> None:
@@ -146,7 +170,7 @@ class UnknownErrorCounter:
             return error
         if len(self._seen) > _MOST_COUNTED:
             self._seen = {}
-        # without ids and ports
+        # Remove ids and ports, which may differ between the repeats of one error.
         text = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe_error(error))
         now = clock.now()
         since, times = self._seen.get(text, (now, 0))

@@ -1,4 +1,12 @@
-"""The members of a lock of any kind, as operators see them, and how they end a holder."""
+"""
+Turns a Redis or SQL store's listing of a lock into `Member` objects for operators, and breaks a holder for
+them.
+
+A *member* is a holder or waiter. A plain lock has one holder. A semaphore or read/write lock is stored like a
+plain lock with the owner `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's
+*lease* expires unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says
+when it began to wait, in µs.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -20,18 +28,21 @@ from zkcoord._stores.leases.shared.stored_participants import queue_entries_of, 
 
 
 def queue_and_limit_of(name: str, listing: LockListing) -> tuple[list[QueueEntry], int | None]:
-    """Return the members of a lock of any kind, and the limit of a semaphore."""
+    """Return the holders and waiters of a lock of any kind, and the limit if it is a semaphore; else None."""
     if not listing.queue or listing.queue[0].owner != SHARED_OWNER:
         return listing.queue, None
-    roster = Participants(
+    participants = Participants(
         name,
         ParticipantsSnapshot(SHARED_OWNER, listing.queue[0].data.decode(errors="replace"), listing.now_us),
     )
-    return queue_entries_of(roster, listing.descriptions), roster.limit
+    return queue_entries_of(participants, listing.descriptions), participants.limit
 
 
 def break_holder(connection: object, renewer: Renewer, records: RecordBackend, holder: Member) -> bool:
-    """As `RecordBackend.break_hold`, but also for a semaphore or read/write lock."""
+    """
+    Mark a holder of any kind of lock as broken, so that its next renewal fails. Return False if it holds no
+    more.
+    """
     at_ms = clock.wall_ns() // 1_000_000
     if holder.kind == "exclusive":
         return records.break_hold(connection, holder.path, holder.token, broken_owner(at_ms))
@@ -39,20 +50,28 @@ def break_holder(connection: object, renewer: Renewer, records: RecordBackend, h
 
 
 def members_of(path: str, found: Iterable[QueueEntry]) -> tuple[Member, ...]:
-    return tuple(_member(path, place, one) for place, one in enumerate(found))
+    """Return a `Member` for each entry of the lock at `path`, in the same order."""
+    return tuple(_member(path, index, entry) for index, entry in enumerate(found))
 
 
 def members_with_leases(path: str, found: Sequence[QueueEntry]) -> tuple[Member, ...]:
-    """As `members_of`, with the state of each one's lease as `Member.client`."""
-    return tuple(replace(_member(path, place, one), client=_client(one)) for place, one in enumerate(found))
+    """Return a `Member` for each entry, with the state of its lease as `Member.client`."""
+    return tuple(
+        replace(_member(path, index, entry), client=_client(entry)) for index, entry in enumerate(found)
+    )
 
 
-def _client(one: QueueEntry) -> LeaseClient:
-    """Each renewal sets the time left to the whole lease, so what is missing of it is the holder's silence."""
-    if one.sequence or one.remaining_s is None:
+def _client(entry: QueueEntry) -> LeaseClient:
+    """
+    Return the state of a holder's lease; an empty state for a waiter.
+
+    Each renewal sets the time left to the whole lease, so the part that is missing is how long the holder has
+    been silent. That needs the length of the lease, which the holder's description may lack.
+    """
+    if entry.sequence or entry.remaining_s is None:
         return LeaseClient()
-    fields = json_object(one.data) or {}
-    left_s = round(max(0.0, one.remaining_s), 3)
+    fields = json_object(entry.data) or {}
+    left_s = round(max(0.0, entry.remaining_s), 3)
     lease_s = fields.get("lease")
     renew_s = fields.get("renew")
     if not (
@@ -63,6 +82,10 @@ def _client(one: QueueEntry) -> LeaseClient:
 
 
 def _member(path: str, place: int, one: QueueEntry) -> Member:
+    """
+    Return the `Member` for the entry at `index` of a lock's queue: a holder, a waiter, or a holder that was
+    broken.
+    """
     member = sole_holder(path, one.token, one.data)
     if one.sequence or one.kind != "exclusive":
         member = replace(

@@ -1,9 +1,14 @@
 """
-`ParticipantBackend`: what semaphores and read/write locks ask of a store.
+`ParticipantBackend`: the operations that semaphores and read/write locks need from a Redis or SQL store.
 
-A *roster* is one text that lists the holders and waiters of a path; `leases.shared.participants` has its format. It
-is kept where a plain lock has its holder's data, with the owner `SHARED`. So the two kinds exclude each other on a
-path, also if the plain lock belongs to a release that knows no rosters.
+The holders and waiters of such a lock are its *participants*. The *participant list* is one text with an
+entry for each of them; `leases.shared.participants` has its format. An entry begins with its *owner*, the
+participant's id, and a space, and ends with ";". A participant's *description* says which process it belongs
+to, and is stored separately.
+
+The list is kept where a plain lock has its holder's data, with the owner `SHARED_OWNER`. So the two kinds
+exclude each other on a path, also if the plain lock belongs to a release of zkcoord that knows no participant
+lists.
 
 A store only appends to that text and replaces parts of it. It knows nothing about who may hold the lock.
 """
@@ -12,37 +17,38 @@ from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
-#: In a text that is written, the store replaces these: by a new token, and by the time at which `span_us` is over.
-#: A token is the store's clock in µs, but larger than the path's last token.
+#: In a text that is written, the store replaces these: by a new fencing token, and by the time `span_us` from
+#: now. A token is the store's clock in µs, but larger than the path's last token.
 TOKEN_PLACEHOLDER = "#"
 EXPIRY_PLACEHOLDER = "@"
 
-#: The end of each roster. Entries are added before it.
+#: The end of each participant list, which closes a JSON string and its object. Entries are added before it.
 PARTICIPANTS_END = '"}'
 
 NO_NOTIFICATIONS: Mapping[str, int] = MappingProxyType({})
 
 
 def owners_in(text: str) -> list[str]:
-    """Return the owners of a roster's members. Each entry begins with its owner."""
+    """Return the owners of the entries in a participant list."""
     entries = text.removesuffix(PARTICIPANTS_END).rpartition('"')[2]
     return [entry.partition(" ")[0] for entry in entries.split(";")[:-1]]
 
 
 class ParticipantsSnapshot(NamedTuple):
-    """A path after a step."""
+    """What is stored at a path after an operation."""
 
-    owner: str = ""  # `SHARED`, the holder of a plain lock, or empty if the path is free
-    text: str = ""
+    owner: str = ""  # `SHARED_OWNER`, the holder of a plain lock, or empty if the path is free
+    text: str = ""  # the participant list, if the owner is `SHARED_OWNER`
     now_us: int = 0  # the store's clock
-    is_changed: bool = False  # whether the step has written the text
+    is_changed: bool = False  # whether the operation has written the text
 
 
 class ParticipantEdit(NamedTuple):
     """
-    Replaces a part of a roster, if that part is still there.
+    An edit that replaces the part `old` of a participant list by `new`, if that part is still there.
 
-    With `data`, it also stores the description of the member `owner`. Without `new`, it deletes that.
+    With `data`, it also stores that as the description of the participant `owner`. Without `new`, it deletes
+    the description.
     """
 
     owner: str
@@ -52,26 +58,30 @@ class ParticipantEdit(NamedTuple):
 
 
 class CapacityCondition(NamedTuple):
-    """A condition for a join: each occurrence of a string in the roster has a cost, and the sum has a maximum."""
+    """
+    A condition for a join: each occurrence of a string in the participant list has a cost, and the sum has a
+    maximum.
+    """
 
     costs: Mapping[str, int]
     max_cost: int
 
     def is_met_by(self, text: str) -> bool:
-        """Whether a roster meets the condition."""
+        """Return whether a participant list meets the condition."""
         return sum(cost * text.count(part) for part, cost in self.costs.items()) <= self.max_cost
 
 
-#: The condition that every roster meets.
+#: The condition that every participant list meets.
 ANY_CAPACITY = CapacityCondition(MappingProxyType({}), 0)
 
 
 class ParticipantBackend(Protocol):
     """
-    More steps on the connections of a `Backend`. Each one changes the roster atomically, and may arrive late or twice.
+    The operations on participant lists. They use the connections of a `Backend`.
 
-    `name` is the path. A write keeps the roster for at least `span_us`, so it never expires before a member does.
-    Descriptions are kept apart, since each step reads the whole roster.
+    Each operation changes the list atomically, and may arrive late or twice. `name` is the lock's path. A
+    write keeps the list for at least `span_us` µs, so it never expires before a participant does.
+    Descriptions are kept apart, since each operation reads the whole list.
     """
 
     def join(
@@ -86,9 +96,10 @@ class ParticipantBackend(Protocol):
         room: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
-        Append ``entry.new`` to a roster that contains `match` and has `room`, but does not contain ``entry.owner``.
+        Append ``entry.new`` to the list if that contains `match`, meets the condition `room`, and lacks
+        ``entry.owner``.
 
-        If the path is free, begin a roster with `head`, unless that is empty.
+        If the path is free, begin a list with the text `head`, unless that is empty.
         """
 
     def apply_edits(
@@ -99,19 +110,29 @@ class ParticipantBackend(Protocol):
         span_us: int,
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> ParticipantsSnapshot:
-        """Make those of the edits that apply. If any does, also `notify`; in the same request, if the store can."""
+        """
+        Make the edits whose old text is in the list.
+
+        If any edit is made, also `notify` the owners in `notified`; in the same request, if the store can.
+        """
 
     def max_edits(self, connection: Any) -> int:
         """Return how many edits one `apply_edits` may have. No I/O."""
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
-        """Change nothing."""
+        """Return what is stored at the path, and change nothing."""
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
-        """Free the path if its roster is exactly this text, and delete the descriptions of its members."""
+        """
+        Free the path if its list is exactly `text`, and delete the descriptions of `owners`. Return whether
+        it was freed.
+        """
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
-        """Return the descriptions of members, as far as they exist."""
+        """Return the descriptions of participants by owner, as far as they exist."""
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
-        """Have `Notifier.listen` yield each of these owners with its token, if the store can."""
+        """
+        Notify waiters, if the store can: their `Notifier.listen` yields each owner in `tokens` with its
+        token.
+        """

@@ -8,10 +8,13 @@ from urllib.parse import unquote
 from zkcoord._stores.leases.error_kinds import ErrorKind, rejection_error
 from zkcoord.errors import ConfigError
 
+#: These find a password in a URL, and in an option of a URL or connection string.
 _IN_URL = re.compile(r"://[^:/]*:(.*)@", re.DOTALL)
 _IN_OPTION = re.compile(r"(?i)(?:password|passwd|pwd) ?= ?('[^']*'|[^&\s]+)")
 
-#: What precedes a password that is not known here, such as one that the user's function reads, or a part of one.
+#: Matches a password that is not known here, such as one that the user's function reads, or a part of a
+#: password. It is recognized by the text before it in a driver's or server's message, which each alternative
+#: captures.
 _QUOTED = re.compile(
     r"(://[^:/\s]*:)\S*(?=@)|(password=)\S+|(host(?: name)? ['\"])\S*(?=@)"
     r"|(with args beginning with: |percent-encoded (?:token|value): |unexpected spaces found in ).*"
@@ -21,14 +24,14 @@ _QUOTED = re.compile(
 
 def passwords_in(text: str) -> list[str]:
     """Return what may be a password in a URL or connection string, and the parts that a parser may cut it into."""
-    found = [one.strip("'") for one in _IN_URL.findall(text) + _IN_OPTION.findall(text)]
-    parts = [part for one in found for part in re.split(r"[@/?#:\s]", one) if len(part) > 3]
-    return [*found, *map(unquote, found), *parts]
+    passwords = [password.strip("'") for password in _IN_URL.findall(text) + _IN_OPTION.findall(text)]
+    parts = [part for password in passwords for part in re.split(r"[@/?#:\s]", password) if len(part) > 3]
+    return [*passwords, *map(unquote, passwords), *parts]
 
 
 def mask_passwords(text: str, passwords: Iterable[str]) -> str:
     """Return the string with stars in place of passwords."""
-    text = _QUOTED.sub(lambda found: f"{found[found.lastindex or 0]}***", text)
+    text = _QUOTED.sub(lambda match: f"{match[match.lastindex or 0]}***", text)
     for password in sorted(filter(None, passwords), key=len, reverse=True):
         text = re.sub(rf"(?i)(?<![a-z\d]){re.escape(password)}(?![a-z\d])", "***", text)
     return text
@@ -38,19 +41,25 @@ def mask_passwords(text: str, passwords: Iterable[str]) -> str:
 def translating_connect_errors(
     passwords: list[str], classify: Callable[[Exception], ErrorKind]
 ) -> Iterator[None]:
-    """Take passwords out of the body's error and its causes, and turn a refusal into a `ConfigError`."""
+    """
+    Mask passwords in an error of the ``with`` block, and in its causes and contexts.
+
+    If `classify` says that the server has refused this client, raise a `ConfigError` instead of that error.
+    """
     try:
         yield
     except Exception as error:
         is_refusal = classify(error) is ErrorKind.REFUSED  # first, since the password may be one of the words
         chain: list[BaseException] = [error]
-        for one in chain:
-            chain += [cause for cause in (one.__cause__, one.__context__) if cause and cause not in chain]
-            one.args = tuple(
-                mask_passwords(part, passwords) if isinstance(part, str) else part for part in one.args
+        for chained in chain:
+            chain += [
+                cause for cause in (chained.__cause__, chained.__context__) if cause and cause not in chain
+            ]
+            chained.args = tuple(
+                mask_passwords(part, passwords) if isinstance(part, str) else part for part in chained.args
             )
-            if isinstance(one, OSError) and isinstance(one.strerror, str):
-                one.strerror = mask_passwords(one.strerror, passwords)
+            if isinstance(chained, OSError) and isinstance(chained.strerror, str):
+                chained.strerror = mask_passwords(chained.strerror, passwords)
         if is_refusal and not isinstance(error, ConfigError):
             raise rejection_error(error) from error
         raise

@@ -1,8 +1,13 @@
 """
-The rule for how long a waiter pauses between two requests, and for how long the store keeps its place meanwhile.
+How long a waiter for a lock on Redis or SQL pauses between two requests, and how long its entry in the queue
+lasts.
 
-It does no I/O and reads no clock. After each refusal, an `Acquire` finds its `WaitMode`, and then its `WaiterEntry`,
-its `QueuePosition` and its pause. A notification ends the pause early.
+A waiter *polls*: it repeats its request, which also extends its *entry* in the store's queue. After each
+`BusyReply`, a `LeaseAcquire` computes its `WaitMode`, and then its `WaiterEntry`, its `QueuePosition` and its
+pause. A notification of a release ends the pause early. On a server that allows few connections, a waiter may
+*save connections*, by disconnecting between its polls.
+
+This file does no I/O and reads no clock.
 """
 
 from enum import Enum, auto
@@ -14,24 +19,28 @@ from zkcoord._stores.leases.backend import NEW_WAITER_ENTRY, BusyReply, WaiterEn
 #: does not stay free for half a second.
 _SHARE_OF_WAIT = 1 / 20
 
-#: Longest pause, in seconds, and that of a waiter that rests. Shorter than `TURN_S`, in case a notification is lost.
+#: Longest pause that grows with the wait, in seconds; also the pause of a notified waiter that
+#: `may_poll_slowly`. Shorter than `HEAD_WAITER_GRACE_S`, in case a notification is lost.
 _LONGEST_PAUSE_S = 0.5
 
-#: To spare the store, a pause is at least so many seconds for each waiter of the same kind in this process.
+#: To limit the store's load, a pause lasts at least this many seconds for each waiter of the same kind in
+#: this process.
 _PAUSE_EACH_S = 0.005
 
-#: A waiter near the front must not miss its turn. So for each one ahead, it counts at most so many for each path.
+#: A waiter near the head of the queue must not miss a free lock. So it counts at most this many waiters of
+#: its process for each waiter ahead of it, and for each path.
 _COUNTED_EACH_AHEAD = 10
 
 #: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
 _BACKUP_POLL_S = 0.1
 
-#: Shortest and longest pause of a waiter that spares connections, in seconds, and for how long its place is kept.
+#: Shortest and longest pause of a waiter that saves connections, in seconds, and for how long its entry is
+#: kept.
 _SHORTEST_SPARING_S = 0.2
 _LONGEST_SPARING_S = 3.0
 _SPARING_KEEP_S = 3 * _LONGEST_SPARING_S
 
-#: A place is kept for at least so many pauses.
+#: An entry is kept for at least this many pauses.
 _PAUSES_KEPT = 2
 
 #: Seconds until the next request after an error.
@@ -39,31 +48,36 @@ RETRY_PAUSE_S = 0.1
 
 
 class WaitMode(Enum):
-    """How a waiter learns of its turn."""
+    """How a waiter learns that it can have the lock."""
 
     NOTIFIED = auto()  # from a release; it polls only in case that is lost
-    POLLING = auto()  # by asking
-    DISCONNECTED = auto()  # by asking rarely, with no connection in between
+    POLLING = auto()  # by polling
+    DISCONNECTED = auto()  # by polling rarely, with no connection in between
 
 
 class WaiterCounts(NamedTuple):
     """How many acquires of this process wait on the store."""
 
-    first: int = 0  # those that are the next of their path
+    first: int = 0  # the waiters that are at the head of their lock's queue
     others: int = 0
-    paths: int = 0
+    paths: int = 0  # for how many different locks they wait
 
 
 class QueuePosition(NamedTuple):
-    """Where a waiter stood at the last answer."""
+    """A waiter's position in the store's queue at the last reply."""
 
     since: float  # when its pauses began to grow
     is_next: bool = False
-    ahead: int = 0
+    ahead: int = 0  # how many waiters were ahead
 
 
 def wait_mode_after(answer: BusyReply, *, are_notified: bool, spares_connections: bool) -> WaitMode:
-    """Return how to wait. Only a waiter with a place is notified, and only one behind others can spare a connection."""
+    """
+    Return how to wait after a reply.
+
+    Only a waiter with an entry, which has a sequence number, is notified. Only a waiter behind others may
+    disconnect.
+    """
     if spares_connections and answer.sequence and answer.waiters_ahead and not answer.is_next:
         return WaitMode.DISCONNECTED
     return WaitMode.NOTIFIED if are_notified and answer.sequence else WaitMode.POLLING
@@ -72,7 +86,12 @@ def wait_mode_after(answer: BusyReply, *, are_notified: bool, spares_connections
 def waiter_entry_after(
     answer: BusyReply, mode: WaitMode, before: WaiterEntry, *, lease_s: float, waiters: int
 ) -> WaiterEntry:
-    """Return the place for the next request. If this process dies, it must not block others for more than a lease."""
+    """
+    Return the entry for the next request. `waiters` is how many acquires of this process wait on the store.
+
+    The more there are, the longer their pauses, and so the longer the entry lasts. But if this process dies,
+    the entry must not block others for longer than a lease, or than a new entry lasts if that is more.
+    """
     if not answer.sequence:
         return before
     crowded_s = NEW_WAITER_ENTRY.ttl_s + _PAUSES_KEPT * _PAUSE_EACH_S * waiters
@@ -81,7 +100,7 @@ def waiter_entry_after(
 
 
 def position_after(answer: BusyReply, mode: WaitMode, before: QueuePosition, now: float) -> QueuePosition:
-    """Return the rank that an answer shows. If the line has moved, the pauses may begin to grow anew."""
+    """Return the position that a reply shows. If the queue has moved, the pauses may begin to grow anew."""
     if mode is WaitMode.DISCONNECTED:
         has_moved = answer.waiters_ahead != before.ahead or not answer.owner
     else:
@@ -103,34 +122,39 @@ def poll_interval_s(
     Return the seconds until the next poll.
 
     Args:
+        waiter_entry: the waiter's entry, which must not expire before the poll.
+        waiter_counts: the waiters of this process. The more there are, the less often each polls.
         waited_s: the time since `QueuePosition.since`.
-        answer_s: how long the answer took. A slow store is asked less often.
+        answer_s: how long the reply took. A slow store is polled less often.
     """
     if mode is WaitMode.DISCONNECTED:
         wanted_s = min(max(waited_s, _SHORTEST_SPARING_S), _LONGEST_SPARING_S)
     else:
-        least_s = max(_PAUSE_EACH_S * _count_alike(answer, mode, crowd), answer_s)
-        wanted_s = min(answer.remaining_s, max(_own_pause_s(answer, mode, waited_s), least_s))
+        min_pause_s = max(_PAUSE_EACH_S * _count_alike(answer, mode, crowd), answer_s)
+        wanted_s = min(answer.remaining_s, max(_own_pause_s(answer, mode, waited_s), min_pause_s))
     return min(wanted_s, place.ttl_s / _PAUSES_KEPT)
 
 
 def pause_after_error_s(*, spares_connections: bool) -> float:
-    """Return the seconds until the next request, if the last one got no answer that could be used."""
+    """Return the seconds until the next request, if the last request got no usable reply."""
     return _SHORTEST_SPARING_S if spares_connections else RETRY_PAUSE_S
 
 
-def _own_pause_s(answer: BusyReply, mode: WaitMode, waited_s: float) -> float:
+def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:
     """Return the pause of a process's only waiter on a fast store."""
     grown_s = min(waited_s * _SHARE_OF_WAIT, _LONGEST_PAUSE_S)
     if mode is WaitMode.NOTIFIED:
-        return _LONGEST_PAUSE_S if answer.may_poll_slowly else max(grown_s, _BACKUP_POLL_S)
-    return min(grown_s, _BACKUP_POLL_S) if answer.is_next else grown_s
+        return _LONGEST_PAUSE_S if reply.may_poll_slowly else max(grown_s, _BACKUP_POLL_S)
+    return min(grown_s, _BACKUP_POLL_S) if reply.is_next else grown_s
 
 
-def _count_alike(answer: BusyReply, mode: WaitMode, crowd: WaiterCounts) -> int:
-    """Return with how many waiters this one shares the store's time."""
-    if answer.is_next:
-        return crowd.first
-    if mode is WaitMode.POLLING and answer.waiters_ahead:
-        return min(crowd.others, _COUNTED_EACH_AHEAD * answer.waiters_ahead * crowd.paths)
-    return crowd.others
+def _count_alike(reply: BusyReply, mode: WaitMode, waiter_counts: WaiterCounts) -> int:
+    """
+    Return how many waiters of this process lengthen this waiter's pause. First waiters count only other first
+    waiters.
+    """
+    if reply.is_next:
+        return waiter_counts.first
+    if mode is WaitMode.POLLING and reply.waiters_ahead:
+        return min(waiter_counts.others, _COUNTED_EACH_AHEAD * reply.waiters_ahead * waiter_counts.paths)
+    return waiter_counts.others

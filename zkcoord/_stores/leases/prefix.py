@@ -8,9 +8,11 @@ from urllib.parse import unquote
 from zkcoord._runtime.urls import clean
 from zkcoord.errors import ConfigError
 
-#: Its name in a URL. No URL from before it existed has this option, so an upgrade moves no lock.
+#: The name of the prefix's option in a URL. No URL from before prefixes existed has it, so an upgrade moves
+#: no lock.
 PREFIX_OPTION = "zkcoord_prefix"
 
+#: Matches each option of a URL whose name begins with "zkcoord", and captures its name and value.
 _OWN_OPTIONS = re.compile(r"(?i)(?<=[?&])(zkcoord[\w-]*)=([^&#]*)&?")
 
 
@@ -57,29 +59,33 @@ def split_prefix(client: Any) -> tuple[Any, str]:
     Return a client without its prefix, and the prefix; "" if it has none.
 
     Raises:
-        ConfigError: the option is misspelt or empty, or there are two prefixes. To go on would use others' locks.
+        ConfigError: the option is misspelt or empty, or there are two prefixes. To continue would use the
+            locks of another application.
     """
-    found: list[str] = []
+    prefixes: list[str] = []
     while isinstance(client, Prefixed):
-        found.append(client.prefix)
+        prefixes.append(client.prefix)
         client = client.client
     if isinstance(client, str) and _OWN_OPTIONS.search(client):
         url = clean(client)
         for name, value in _OWN_OPTIONS.findall(url):
             if name != PREFIX_OPTION:
                 raise ConfigError(f"the URL has the option {name}: write {PREFIX_OPTION}")
-            found.append(unquote(value))
+            prefixes.append(unquote(value))
         client = _OWN_OPTIONS.sub("", url).rstrip("?&")
     elif hasattr(client, "drivername") and PREFIX_OPTION in client.query:  # SQLAlchemy's object for a URL
-        found += client.normalized_query[PREFIX_OPTION]
+        prefixes += client.normalized_query[PREFIX_OPTION]
         client = client.difference_update_query([PREFIX_OPTION])
-    return client, single_prefix(*found)
+    return client, single_prefix(*prefixes)
 
 
-def single_prefix(*given: str) -> str:
-    """Return the prefix that is given, perhaps in several places; "" for none."""
-    if "" in given:
+def single_prefix(*prefixes: str) -> str:
+    """
+    Return the one prefix that all arguments name; "" if there are none. Raises `ConfigError` if they differ
+    or one is empty.
+    """
+    if "" in prefixes:
         raise ConfigError(f"{PREFIX_OPTION} is empty: give it a value, or leave it out")
-    if len({*given}) > 1:
-        raise ConfigError(f"client has two prefixes, {' and '.join(sorted({*given}))}: give one")
-    return given[0] if given else ""
+    if len({*prefixes}) > 1:
+        raise ConfigError(f"client has two prefixes, {' and '.join(sorted({*prefixes}))}: give one")
+    return prefixes[0] if prefixes else ""

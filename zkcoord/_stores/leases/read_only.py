@@ -1,13 +1,14 @@
 """
 `ReadOnlyReconnectPolicy`: decides whether to keep a connection on which the server has refused a write.
 
-Only a new connection shows whether the server's name has moved to a new primary. But one for each refusal would flood
-a database with logins during its maintenance. So once a new connection was refused too, requests keep their
-connections, and one of them reconnects now and then: the sooner, the less time it has left.
+Only a new connection shows whether the server's name has moved to a new primary. But a reconnect for each
+refusal would flood a database with logins during its maintenance. So once a new connection was refused too,
+requests keep their connections, and one of them reconnects now and then: the sooner, the less time it has
+left.
 
-A release reconnects at once, since its caller does not ask again and may be about to exit.
+The release of a lock reconnects at once, since its caller does not repeat it and may be about to exit.
 
-A connection is replaced a second after it last refused a write, even if reads still work.
+`PoolConnections` replaces a connection a second after it last refused a write, even if reads still work.
 """
 
 from collections import deque
@@ -19,26 +20,35 @@ from zkcoord._stores.leases.backend import WorkerGroup
 #: Longest time between two reconnects, in seconds.
 _LONGEST_S = 0.5
 
-#: The same as a share of the time that a request has left. A renewal is repeated at that interval.
+#: That time is also at most this share of the time that a request has left, by the kind of request. A renewal
+#: is repeated at that interval.
 _SHARE = {WorkerGroup.CALLERS: 1 / 4, WorkerGroup.RENEWALS: 1 / 8, WorkerGroup.RETRIES: 1 / 8}
 
-#: After so many releases have reconnected in vain within a second, further ones are treated like other requests.
+#: After this many releases have reconnected in vain within a second, further releases are treated like other
+#: requests.
 _RELEASES = 3
 
 
 class ReadOnlyReconnectPolicy:
-    """Needs no lock: a race costs one more login."""
+    """
+    Remembers one pool's recent refusals and reconnects. It needs no lock: a race only costs one more login.
+    """
 
     def __init__(self) -> None:
         self._confirmed_at = -inf  # when a new connection was last refused
-        self._tried_at = -inf  # the same, or when a request has set out to reconnect since then
-        self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when they were refused on new connections
+        self._tried_at = -inf  # that time, or when a request has begun to reconnect since then
+        self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when releases were refused on new connections
         self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
 
     def should_keep_connection(
         self, lane: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
     ) -> bool:
-        """Note a refusal. Return False if the request, which fails at `ends_at`, should try a new connection."""
+        """
+        Record a refused write. Return False if the request, which expires at `ends_at`, should try a new
+        connection.
+
+        `is_new` says that the connection was opened for this request.
+        """
         now = clock.now()
         releases = self._releases_at_exit if process.is_exiting() else self._releases
         if is_new:

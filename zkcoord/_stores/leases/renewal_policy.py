@@ -1,15 +1,21 @@
-"""`RenewalPolicy`: how often a lease is renewed, and whether its waiter keeps a connection."""
+"""
+`RenewalPolicy`: how often a lock on Redis or SQL is renewed, and whether its waiter keeps a connection.
+
+The *lease* is the time for which the store keeps the lock without a renewal.
+"""
 
 from typing import NamedTuple
 
 
 class RenewalPolicy(NamedTuple):
     """
+    How one kind of lock is renewed and waited for.
+
     Attributes:
-        renewals: how many fall within one lease.
+        renewals: how many renewals fall within one lease.
         longest_renew_s: longest time between two renewals.
-        spares_connections: a waiter keeps no connection while others wait before it, and polls less often the longer
-            the queue stands still.
+        saves_connections: whether a waiter keeps no connection while others wait before it, and polls less
+            often the longer the queue does not move.
     """
 
     renewals: int
@@ -21,7 +27,7 @@ class RenewalPolicy(NamedTuple):
         return min(lease_s / self.renewals, self.longest_renew_s)
 
 
-#: The pace of the locks that users create.
+#: The policy of the locks that users create.
 DEFAULT_POLICY = RenewalPolicy(3)
 
 #: Jobs, leaders and commands hold and wait much longer. They renew more often, so that most of the lease is left when
@@ -29,5 +35,5 @@ DEFAULT_POLICY = RenewalPolicy(3)
 #: third of the lease (5 s for `elect`), with time to spare for the retry.
 LONG_HOLD_POLICY = RenewalPolicy(6, 5.0)
 
-#: The same pace for a process with one lock, on a database that allows few connections.
+#: `LONG_HOLD_POLICY` for a process with one lock, on a database that allows few connections.
 FEW_CONNECTIONS_POLICY = LONG_HOLD_POLICY._replace(saves_connections=True)

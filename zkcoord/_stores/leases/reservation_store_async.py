@@ -1,4 +1,10 @@
-"""The `AsyncReservationStore` of Redis and SQL."""
+"""
+The requests of a reservation on Redis and SQL; this implements `AsyncReservationStore`.
+
+A *reservation* is held by names instead of processes. Each name's *place* is a *record*, a small versioned
+value on the store. To add a place, a caller holds the reservation's *queue lock*, an ordinary lock right
+below the reservation's path. Each `limit` is the deadline of the call.
+"""
 
 from functools import partial
 
@@ -18,58 +24,92 @@ from zkcoord._stores.leases.store_async import AsyncLeaseStore
 
 
 class AsyncLeaseReservationStore(AsyncLeaseStore):
-    """Its lock is the line of a reservation."""
+    """The store of one reservation. Its lock is the reservation's queue lock."""
 
     @property
     def destination(self) -> object:
+        """An object that is equal for stores whose requests go through the same connections now."""
         return self._server.current_renewer()
 
     async def check_caller(self) -> None:
+        """Raise `ConfigError` if a write would wait for the caller's own transaction."""
         await self._check_can_record()
 
     async def read_records(self, purpose: ReadPurpose, limit: SharedDeadline) -> RecordsSnapshot:
+        """
+        Return the reservation's records. For the `purpose` "take", raise `QueueConflictError` if the path has
+        another use.
+        """
         path = parent(self._path)
-        found = await self._run_operation(
+        snapshot = await self._run_operation(
             partial(self._record_backend.read_reservation, path=path, purpose=purpose), limit
         )
-        if found is None:
+        if snapshot is None:
             raise other_use_error(path)
-        return found
+        return snapshot
 
     async def add_first_place(
         self, head: bytes, tail: bytes, limit: SharedDeadline
     ) -> tuple[RecordsSnapshot, str] | None:
-        first = FirstPlace(head, tail, new_version())
-        found = await self._run_operation(
-            partial(self._record_backend.add_first_place, path=parent(self._path), first=first), limit
+        """
+        Add a place in one request, if the reservation has no record, no waiting caller and no other use.
+
+        The place's data is `head`, a new token, and `tail`. Return the records afterwards, and the path of
+        the new place, or "" if none was added. Return None if this store cannot do it.
+        """
+        first_place = FirstPlace(head, tail, new_version())
+        snapshot = await self._run_operation(
+            partial(self._record_backend.add_first_place, path=parent(self._path), first=first_place), limit
         )
-        if found is None:
+        if snapshot is None:
             return None
-        return found, next((path for path, one in found.records.items() if one.version == first.version), "")
+        return snapshot, next(
+            (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
+        )
 
     async def add(self, grant: AsyncGrant, path: str, data: bytes, limit: SharedDeadline) -> None:
+        """
+        Create a record, if the server finds that `grant` still holds the queue lock. Else raise
+        `GrantLostError`.
+        """
         await self.write(grant, {path: data}, (), limit.remaining())
 
     async def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
+        """
+        Delete a record of any reservation, if it still has the version of `found`. Return None if it has
+        changed.
+
+        Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
+        have that.
+        """
         await self._check_can_record()
-        step = partial(self._record_backend.remove, name=queue_lock_of(path), path=path, seen=found.version)
-        return 0 if await self._run_operation(step, limit) else None
+        operation = partial(
+            self._record_backend.remove, name=queue_lock_of(path), path=path, seen=found.version
+        )
+        return 0 if await self._run_operation(operation, limit) else None
 
     def for_lock(self, lock_path: str) -> AsyncLeaseStore:
+        """Return the store of another lock on the same server."""
         return AsyncLeaseStore(self._server, lock_path, self._lease_s)
 
     async def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
+        """
+        Return the id of the queue lock's hold whose `add` the server would accept, if it is for the name
+        `holder`; else None.
+        """
         owner, data = await self._run_operation(
             partial(self._record_backend.current_writer, name=self._path), limit
         )
         return owner if owner and has_holder_name(holder, data) else None
 
     async def remove_queue_head(self, turn: str, limit: SharedDeadline) -> None:
+        """Free the queue lock, if the hold with the id `turn` still has it."""
         await self._check_can_record()
-        drop = self._server.current_renewer().store.release
-        await self._run_operation(partial(drop, name=self._path, owner=turn), limit)
+        release = self._server.current_renewer().store.release
+        await self._run_operation(partial(release, name=self._path, owner=turn), limit)
 
     async def sample_nearby_records(self, limit: SharedDeadline) -> RecordsSnapshot:
+        """Return the records of some reservations near this one, at a bounded cost."""
         return await self._run_operation(
             partial(self._record_backend.sample_nearby_records, path=parent(self._path)), limit
         )

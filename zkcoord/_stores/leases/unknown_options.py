@@ -10,13 +10,18 @@ log: EventLog = get_logger("lease")
 
 
 def warn_of_options(names: Iterable[str], driver: str) -> None:
-    """Log each option once, since a program may make a lock for each request."""
+    """
+    Warn that the library named `driver` ignores the options with these names.
+
+    Each option is logged once, since a program may make a lock for each request.
+    """
     for name in names:
         _warn(name, driver)
 
 
 @lru_cache(maxsize=256)
 def _warn(name: str, driver: str) -> None:
+    """Log one warning. The cache suppresses its repeats."""
     advice = f"{driver} does not know it, so it has no effect"
     if "prefix" in name.lower() or "namespace" in name.lower():
         advice += f"; to keep the locks and jobs of applications apart, use {PREFIX_OPTION}"
