@@ -151,7 +151,7 @@ def test_release_in_the_background_is_sent_once_however_long_it_waits(virtual, r
     for _ in range(300):
         renewer.pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
     for _ in range(3):  # as the renewer does when no answer has come
-        renewer.pool.start_operation(sent.append, virtual.now + 2, subject="lease")
+        renewer.pool.start_operation(sent.append, virtual.now + 2, dedup_key="lease")
         virtual.sleep(2)
     assert not sent
 

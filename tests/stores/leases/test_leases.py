@@ -605,7 +605,9 @@ def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) ->
     for _ in range(MOST + 1):
         renewer.pool.start_operation(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
     wait_until(lambda: len(renewer.pool.connections.checkouts) == MOST)
-    renewer.pool.start_operation(lambda _: done.append("renewal"), float("inf"), lane=WorkerGroup.RENEWALS)
+    renewer.pool.start_operation(
+        lambda _: done.append("renewal"), float("inf"), worker_group=WorkerGroup.RENEWALS
+    )
     wait_until(lambda: ["renewal"] == done)
     gate.set()
     wait_until(lambda: len(done) == MOST + 2)

@@ -89,7 +89,9 @@ def test_busy_process_keeps_its_lock_and_rarely_logs_in(virtual, memory, limit, 
 
 def test_renewal_passes_the_steps_that_wait(virtual, memory, limit):
     def start(name, lane):
-        pool.start_operation(lambda _: (order.append(name), virtual.sleep(0.2)), virtual.now + 2, lane=lane)
+        pool.start_operation(
+            lambda _: (order.append(name), virtual.sleep(0.2)), virtual.now + 2, worker_group=lane
+        )
         virtual.sleep(0.03)
 
     pool, order = MemoryLock("/a", client=memory.url)._renewer().pool, []

@@ -23,7 +23,7 @@ def pool(virtual, memory):
     lock = MemoryLock("/first", client=memory.url)
     pool = lock._renewer().pool
     for lane in [WorkerGroup.CALLERS] * 3 + [WorkerGroup.RENEWALS] * 2 + [WorkerGroup.RETRIES]:
-        pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 1, lane=lane)
+        pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 1, worker_group=lane)
     virtual.sleep(0.2)
     lock.acquire().release()
     virtual.sleep(1)

@@ -31,7 +31,7 @@ FAR_BACK = replace(NO_PLACE, sequence=7, waiters_ahead=5, may_poll_slowly=True)
     ],
 )
 def test_mode(answer, are_notified, spares, expected):
-    assert expected is polling.wait_mode_after(answer, are_notified=are_notified, spares_connections=spares)
+    assert expected is polling.wait_mode_after(answer, are_notified=are_notified, saves_connections=spares)
 
 
 PLACES = {
@@ -113,4 +113,4 @@ def test_resting_waiter_whose_notification_is_lost_does_not_miss_its_turn():
 
 @pytest.mark.parametrize(("spares", "expected_s"), [(False, 0.1), (True, 0.2)])
 def test_pause_after_an_error(spares, expected_s):
-    assert expected_s == polling.pause_after_error_s(spares_connections=spares)
+    assert expected_s == polling.pause_after_error_s(saves_connections=spares)

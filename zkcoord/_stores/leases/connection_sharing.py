@@ -54,10 +54,10 @@ class ConnectionWaiter:
     wait.
     """
 
-    def __init__(self, use: PendingCheckout) -> None:
-        self.use = use
+    def __init__(self, checkout: PendingCheckout) -> None:
+        self.use = checkout
         self.since: float = clock.now()
-        self.allowed_s: float = use.deadline - self.since
+        self.allowed_s: float = checkout.deadline - self.since
         self.alarm: SimpleQueue[None] = SimpleQueue()
 
     def note_answer(self, answered_at: float) -> None:
@@ -108,31 +108,31 @@ class ConnectionSharing:
         """End sharing, since a connect has worked."""
         self.active_until = -inf
 
-    def join(self, turn: ConnectionWaiter) -> None:
+    def join(self, waiter: ConnectionWaiter) -> None:
         """
         Add a waiter. If it joins again after a refused connect, it loses neither its position nor its time.
         """
-        self.waiters[turn] = None
-        turn.note_answer(self._freed_at)
+        self.waiters[waiter] = None
+        waiter.note_answer(self._freed_at)
 
-    def is_next(self, turn: ConnectionWaiter) -> bool:
+    def is_next(self, waiter: ConnectionWaiter) -> bool:
         """
         Return whether a waiter may use a free connection. Renewals go first, and then the oldest waiter.
         """
-        return turn is min(
+        return waiter is min(
             list(self.waiters),
             key=lambda other: (other.use.worker_group is not WorkerGroup.RENEWALS, other.since),
         )
 
-    def claim_connect(self, turn: ConnectionWaiter, now: float) -> bool:
+    def claim_connect(self, waiter: ConnectionWaiter, now: float) -> bool:
         """
         Return whether a waiter should try another connect. If so, record the attempt, so that the others keep
         waiting.
         """
-        delay_s = min(max(turn.allowed_s / 4, _LEAST_PATIENCE_S), self._most_patience_s)
+        delay_s = min(max(waiter.allowed_s / 4, _LEAST_PATIENCE_S), self._most_patience_s)
         may_hang = now >= max(self._tried_at, self._freed_at) + delay_s
         # A renewal does not probe, since it would miss a free connection meanwhile.
-        if may_hang or (turn.use.worker_group is WorkerGroup.CALLERS and now >= self._tried_at + _PROBE_S):
+        if may_hang or (waiter.use.worker_group is WorkerGroup.CALLERS and now >= self._tried_at + _PROBE_S):
             self._tried_at = now
             return True
         return False

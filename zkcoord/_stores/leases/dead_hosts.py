@@ -52,16 +52,16 @@ def dead_host_error() -> OSError:
     return OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
-def is_dead_host_error(answer: object) -> bool:
+def is_dead_host_error(result: object) -> bool:
     """
     Return whether a request has failed because a database host or a Redis sentinel was unresponsive.
 
     Drivers give no error code for that, so this reads the error's text.
     """
-    if not isinstance(answer, Exception):
+    if not isinstance(result, Exception):
         return False
-    context = answer.__context__
+    context = result.__context__
     if type(context).__name__ == "MasterNotFoundError":
         # With a dot, it is a class among a client's settings.
         return bool(re.search(r"(?<!\.)TimeoutError", str(context)))
-    return os.strerror(errno.ETIMEDOUT) in str(answer)
+    return os.strerror(errno.ETIMEDOUT) in str(result)

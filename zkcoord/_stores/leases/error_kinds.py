@@ -60,9 +60,9 @@ class BlockedError(Exception):
         reason: cause and remedy; empty if the statement has only collided with another one.
     """
 
-    def __init__(self, obstacle: str) -> None:
-        super().__init__(obstacle or "another transaction blocks the statement")
-        self.reason = obstacle
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason or "another transaction blocks the statement")
+        self.reason = reason
 
 
 class QueuedError(TimeoutError):
@@ -101,25 +101,25 @@ def no_reply_error(hosts: str) -> ConnectionLostError:
     )
 
 
-def rejection_error(error: Exception, rights: str = "") -> ConfigError:
+def rejection_error(error: Exception, hint: str = "") -> ConfigError:
     """
     Return the error for a refusal. `hint` says which permissions to grant, if that is known.
 
     The driver's text is only a note, since the message may reach a web page.
     """
     text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS
-    refused = access_denied_error(f"{text}. {rights}" if rights else text, describe_error(error))
+    refused = access_denied_error(f"{text}. {hint}" if hint else text, describe_error(error))
     refused.__cause__ = error
     return refused
 
 
-def drop_tracebacks(error: BaseException | None, earlier: BaseException | None = None) -> None:
+def drop_tracebacks(error: BaseException | None, outer_error: BaseException | None = None) -> None:
     """
     Remove the tracebacks of an error and its chain of contexts, so that they keep no frames alive.
 
     Stop at `outer_error`, which the program was handling already, and which stays as it is.
     """
-    while error is not None and error is not earlier:
+    while error is not None and error is not outer_error:
         error = error.with_traceback(None).__context__
 
 

@@ -49,15 +49,15 @@ def break_holder(connection: object, renewer: Renewer, records: RecordBackend, h
     return stored_participants_at(renewer, holder.path).break_hold(connection, holder.token, at_ms)
 
 
-def members_of(path: str, found: Iterable[QueueEntry]) -> tuple[Member, ...]:
+def members_of(path: str, entries: Iterable[QueueEntry]) -> tuple[Member, ...]:
     """Return a `Member` for each entry of the lock at `path`, in the same order."""
-    return tuple(_member(path, index, entry) for index, entry in enumerate(found))
+    return tuple(_member(path, index, entry) for index, entry in enumerate(entries))
 
 
-def members_with_leases(path: str, found: Sequence[QueueEntry]) -> tuple[Member, ...]:
+def members_with_leases(path: str, entries: Sequence[QueueEntry]) -> tuple[Member, ...]:
     """Return a `Member` for each entry, with the state of its lease as `Member.client`."""
     return tuple(
-        replace(_member(path, index, entry), client=_client(entry)) for index, entry in enumerate(found)
+        replace(_member(path, index, entry), client=_client(entry)) for index, entry in enumerate(entries)
     )
 
 
@@ -81,18 +81,18 @@ def _client(entry: QueueEntry) -> LeaseClient:
     return LeaseClient(None, round(max(0.0, lease_s - left_s), 3), lease_s, left_s, renew_s)
 
 
-def _member(path: str, place: int, one: QueueEntry) -> Member:
+def _member(path: str, index: int, entry: QueueEntry) -> Member:
     """
     Return the `Member` for the entry at `index` of a lock's queue: a holder, a waiter, or a holder that was
     broken.
     """
-    member = sole_holder(path, one.token, one.data)
-    if one.sequence or one.kind != "exclusive":
+    member = sole_holder(path, entry.token, entry.data)
+    if entry.sequence or entry.kind != "exclusive":
         member = replace(
-            member, name=one.owner, sequence=place, kind=one.kind, weight=one.weight, limit=one.limit
+            member, name=entry.owner, sequence=index, kind=entry.kind, weight=entry.weight, limit=entry.limit
         )
-    if one.sequence:
-        return replace(member, holds=False, since=server_time(one.sequence // 1000))
-    if at_ms := broken_at_ms(one.owner):
+    if entry.sequence:
+        return replace(member, holds=False, since=server_time(entry.sequence // 1000))
+    if at_ms := broken_at_ms(entry.owner):
         return replace(member, lost_since=server_time(at_ms))
     return member

@@ -71,20 +71,20 @@ class QueuePosition(NamedTuple):
     ahead: int = 0  # how many waiters were ahead
 
 
-def wait_mode_after(answer: BusyReply, *, are_notified: bool, spares_connections: bool) -> WaitMode:
+def wait_mode_after(reply: BusyReply, *, are_notified: bool, saves_connections: bool) -> WaitMode:
     """
     Return how to wait after a reply.
 
     Only a waiter with an entry, which has a sequence number, is notified. Only a waiter behind others may
     disconnect.
     """
-    if spares_connections and answer.sequence and answer.waiters_ahead and not answer.is_next:
+    if saves_connections and reply.sequence and reply.waiters_ahead and not reply.is_next:
         return WaitMode.DISCONNECTED
-    return WaitMode.NOTIFIED if are_notified and answer.sequence else WaitMode.POLLING
+    return WaitMode.NOTIFIED if are_notified and reply.sequence else WaitMode.POLLING
 
 
 def waiter_entry_after(
-    answer: BusyReply, mode: WaitMode, before: WaiterEntry, *, lease_s: float, waiters: int
+    reply: BusyReply, mode: WaitMode, previous: WaiterEntry, *, lease_s: float, waiters: int
 ) -> WaiterEntry:
     """
     Return the entry for the next request. `waiters` is how many acquires of this process wait on the store.
@@ -92,28 +92,28 @@ def waiter_entry_after(
     The more there are, the longer their pauses, and so the longer the entry lasts. But if this process dies,
     the entry must not block others for longer than a lease, or than a new entry lasts if that is more.
     """
-    if not answer.sequence:
-        return before
+    if not reply.sequence:
+        return previous
     crowded_s = NEW_WAITER_ENTRY.ttl_s + _PAUSES_KEPT * _PAUSE_EACH_S * waiters
     wanted_s = _SPARING_KEEP_S if mode is WaitMode.DISCONNECTED else crowded_s
-    return WaiterEntry(answer.sequence, min(wanted_s, max(lease_s, NEW_WAITER_ENTRY.ttl_s)))
+    return WaiterEntry(reply.sequence, min(wanted_s, max(lease_s, NEW_WAITER_ENTRY.ttl_s)))
 
 
-def position_after(answer: BusyReply, mode: WaitMode, before: QueuePosition, now: float) -> QueuePosition:
+def position_after(reply: BusyReply, mode: WaitMode, previous: QueuePosition, now: float) -> QueuePosition:
     """Return the position that a reply shows. If the queue has moved, the pauses may begin to grow anew."""
     if mode is WaitMode.DISCONNECTED:
-        has_moved = answer.waiters_ahead != before.ahead or not answer.owner
+        has_moved = reply.waiters_ahead != previous.ahead or not reply.owner
     else:
-        has_moved_up = mode is WaitMode.POLLING and answer.waiters_ahead < before.ahead
-        has_moved = has_moved_up or (answer.is_next and not before.is_next)
-    return QueuePosition(now if has_moved else before.since, answer.is_next, answer.waiters_ahead)
+        has_moved_up = mode is WaitMode.POLLING and reply.waiters_ahead < previous.ahead
+        has_moved = has_moved_up or (reply.is_next and not previous.is_next)
+    return QueuePosition(now if has_moved else previous.since, reply.is_next, reply.waiters_ahead)
 
 
 def poll_interval_s(
-    answer: BusyReply,
+    reply: BusyReply,
     mode: WaitMode,
-    place: WaiterEntry,
-    crowd: WaiterCounts,
+    waiter_entry: WaiterEntry,
+    waiter_counts: WaiterCounts,
     *,
     waited_s: float,
     answer_s: float,
@@ -130,14 +130,14 @@ def poll_interval_s(
     if mode is WaitMode.DISCONNECTED:
         wanted_s = min(max(waited_s, _SHORTEST_SPARING_S), _LONGEST_SPARING_S)
     else:
-        min_pause_s = max(_PAUSE_EACH_S * _count_alike(answer, mode, crowd), answer_s)
-        wanted_s = min(answer.remaining_s, max(_own_pause_s(answer, mode, waited_s), min_pause_s))
-    return min(wanted_s, place.ttl_s / _PAUSES_KEPT)
+        min_pause_s = max(_PAUSE_EACH_S * _count_alike(reply, mode, waiter_counts), answer_s)
+        wanted_s = min(reply.remaining_s, max(_own_pause_s(reply, mode, waited_s), min_pause_s))
+    return min(wanted_s, waiter_entry.ttl_s / _PAUSES_KEPT)
 
 
-def pause_after_error_s(*, spares_connections: bool) -> float:
+def pause_after_error_s(*, saves_connections: bool) -> float:
     """Return the seconds until the next request, if the last request got no usable reply."""
-    return _SHORTEST_SPARING_S if spares_connections else RETRY_PAUSE_S
+    return _SHORTEST_SPARING_S if saves_connections else RETRY_PAUSE_S
 
 
 def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:

@@ -41,7 +41,7 @@ class ReadOnlyReconnectPolicy:
         self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
 
     def should_keep_connection(
-        self, lane: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
+        self, worker_group: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
     ) -> bool:
         """
         Record a refused write. Return False if the request, which expires at `ends_at`, should try a new
@@ -59,7 +59,7 @@ class ReadOnlyReconnectPolicy:
             return True
         if is_release and now >= releases[0] + 1.0:
             return False
-        interval_s = min(_LONGEST_S, (ends_at - now) * _SHARE[lane])
+        interval_s = min(_LONGEST_S, (ends_at - now) * _SHARE[worker_group])
         # If the last reconnect has confirmed nothing for an interval, it has probably found a new primary.
         if now < min(self._tried_at, self._confirmed_at + interval_s) + interval_s:
             return True
