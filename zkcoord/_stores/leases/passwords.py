@@ -21,11 +21,19 @@ _QUOTED = re.compile(
     r"|(missing \"=\" after ).*(?= in connection info)|(invalid integer value ).*(?= for connection option)"
 )
 
+#: A shorter part of a password is not masked by itself.
+_MIN_PART_LENGTH = 4
+
 
 def passwords_in(text: str) -> list[str]:
     """Return what may be a password in a URL or connection string, and the parts that a parser may cut it into."""
     passwords = [password.strip("'") for password in _IN_URL.findall(text) + _IN_OPTION.findall(text)]
-    parts = [part for password in passwords for part in re.split(r"[@/?#:\s]", password) if len(part) > 3]
+    parts = [
+        part
+        for password in passwords
+        for part in re.split(r"[@/?#:\s]", password)
+        if len(part) >= _MIN_PART_LENGTH
+    ]
     return [*passwords, *map(unquote, passwords), *parts]
 
 
