@@ -1,4 +1,14 @@
-"""`MemoryParticipantBackend`: semaphores and read/write locks in a `MemoryStore`."""
+"""
+`MemoryParticipantBackend`: stores semaphores and read/write locks in a `MemoryStore`, for tests.
+
+The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The
+list is kept as the data of the lock's holder, whose owner is then `SHARED_OWNER`. The store only appends to
+that text and replaces parts of it; clients decide who holds the lock. Each member also has a description,
+apart from the list.
+
+In each method, `name` is the lock's path. A write keeps the list for at least `span_us`. In the new text, it
+replaces placeholders by a new token, and by the time at which `span_us` has passed.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,7 +29,7 @@ from zkcoord._stores.memory.store import MemoryConnection, MemoryStore, OwnerEnt
 
 
 class MemoryParticipantBackend:
-    """The `ParticipantBackend` of a `MemoryStore`. The roster is the data of the lock's holder."""
+    """The `ParticipantBackend` of a `MemoryStore`. Each method is one atomic request."""
 
     def join(
         self,
@@ -32,15 +42,23 @@ class MemoryParticipantBackend:
         head: str,
         room: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
+        """
+        Append ``entry.new`` to the list, and return the path's state afterwards.
+
+        The list must contain `match`, meet the condition `room`, and not have this member yet. If the path is
+        free, begin a list with `head`, unless that is empty. In all other cases, change nothing.
+        """
         with _request(connection, "join"):
-            found = _snapshot(connection.store, name)
-            may_append = match in found.text and entry.owner not in found.text and room.is_met_by(found.text)
-            if not found.owner and head:
+            snapshot = _snapshot(connection.store, name)
+            may_append = (
+                match in snapshot.text and entry.owner not in snapshot.text and room.is_met_by(snapshot.text)
+            )
+            if not snapshot.owner and head:
                 connection.store.lock_state(name).descriptions.clear()
-            elif found.owner == SHARED_OWNER and may_append:
-                head = found.text.removesuffix(PARTICIPANTS_END)
+            elif snapshot.owner == SHARED_OWNER and may_append:
+                head = snapshot.text.removesuffix(PARTICIPANTS_END)
             else:
-                return found
+                return snapshot
             return _save(
                 connection.store,
                 name,
@@ -56,18 +74,24 @@ class MemoryParticipantBackend:
         span_us: int,
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> ParticipantsSnapshot:
+        """
+        Apply each edit whose old text is still in the list, and return the path's state afterwards.
+
+        If the list has changed, notify the waiters in `notified`, which has tokens by id.
+        """
         with _request(connection, "swap"):
-            found = _snapshot(connection.store, name)
-            text = found.text
+            snapshot = _snapshot(connection.store, name)
+            text = snapshot.text
             for edit in edits:
-                if found.owner == SHARED_OWNER and edit.old in text:
+                if snapshot.owner == SHARED_OWNER and edit.old in text:
                     text = text.replace(edit.old, _made(connection.store, name, edit, span_us))
-            if text == found.text:
-                return found
+            if text == snapshot.text:
+                return snapshot
             _notify(connection.store, notified)
             return _save(connection.store, name, text, span_us)
 
     def max_edits(self, connection: MemoryConnection) -> int:
+        """Return how many edits one `apply_edits` may have: as many as on Redis."""
         return 256
 
     def read(self, connection: MemoryConnection, name: str) -> ParticipantsSnapshot:
@@ -77,17 +101,19 @@ class MemoryParticipantBackend:
     def delete_if_unchanged(
         self, connection: MemoryConnection, name: str, text: str, owners: Collection[str]
     ) -> bool:
+        """Delete the list and all descriptions if the list is exactly `text`. Return whether it was."""
         with _request(connection, "close"):
             is_same = _snapshot(connection.store, name)[:2] == (SHARED_OWNER, text)
             if is_same:
-                entry = connection.store.lock_state(name)
-                entry.holder = None
-                entry.descriptions = {}
+                state = connection.store.lock_state(name)
+                state.holder = None
+                state.descriptions = {}
             return is_same
 
     def descriptions(
         self, connection: MemoryConnection, name: str, owners: Sequence[str]
     ) -> Mapping[str, bytes]:
+        """Return the descriptions of all members by id, which include those that `owners` have."""
         with _request(connection, "descriptions"):
             return {**connection.store.lock_state(name).descriptions}
 
@@ -98,18 +124,26 @@ class MemoryParticipantBackend:
 
 @contextmanager
 def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
+    """
+    Run the ``with`` block as one atomic request, and then tell the connection's pool that it has got a reply.
+    """
     with connection.store.atomic_operation(connection, kind):
         yield
     connection.on_reply()
 
 
 def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:
+    """Send each waiter in `tokens` its id and token, if its process listens."""
     for owner, token in tokens.items():
         if listener := store.listeners.get(owner[:CHANNEL_CHARS]):
             listener.notifications.put(f"{owner} {token}")
 
 
 def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
+    """
+    Return the owner and data of the path's holder, with the store's time; an empty snapshot if the path is
+    free.
+    """
     holder = store.lock_state(name).holder
     return (
         ParticipantsSnapshot(holder.owner, holder.data.decode(), int(store.wall() * 1e6))
@@ -119,23 +153,29 @@ def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
 
 
 def _made(store: MemoryStore, name: str, edit: ParticipantEdit, span_us: int) -> str:
-    """Change the description as an edit says; return its new text without placeholders."""
-    entry = store.lock_state(name)
+    """
+    Store or delete the member's description as an edit says. Return the edit's new text, with its
+    placeholders filled.
+    """
+    state = store.lock_state(name)
     if edit.data:
-        entry.descriptions[edit.owner] = edit.data.encode()
+        state.descriptions[edit.owner] = edit.data.encode()
     elif not edit.new:
-        entry.descriptions.pop(edit.owner, None)
+        state.descriptions.pop(edit.owner, None)
     if TOKEN_PLACEHOLDER in edit.new:
-        entry.token = store.unique_time_us()
-    return edit.new.replace(TOKEN_PLACEHOLDER, str(entry.token)).replace(
+        state.token = store.unique_time_us()
+    return edit.new.replace(TOKEN_PLACEHOLDER, str(state.token)).replace(
         EXPIRY_PLACEHOLDER, str(int(store.wall() * 1e6) + span_us)
     )
 
 
 def _save(store: MemoryStore, name: str, text: str, span_us: int) -> ParticipantsSnapshot:
-    entry = store.lock_state(name)
-    ends = clock.now() + span_us / 1e6
-    entry.holder = OwnerEntry(
-        SHARED_OWNER, text.encode(), max(ends, entry.holder.expires_at if entry.holder else ends)
+    """
+    Store `text` as the path's list, and return the new snapshot. This never shortens the list's lifetime.
+    """
+    state = store.lock_state(name)
+    expires_at = clock.now() + span_us / 1e6
+    state.holder = OwnerEntry(
+        SHARED_OWNER, text.encode(), max(expires_at, state.holder.expires_at if state.holder else expires_at)
     )
     return _snapshot(store, name)._replace(is_changed=True)

@@ -1,7 +1,11 @@
 """
 `ClusterConnection`: sends each command to the node of a Redis Cluster that has its keys.
 
-redis-py's client of clusters would not do: it retries and sleeps past any deadline, and cannot be aborted.
+A *node* is one server of the cluster. Each key belongs to a hash *slot*, and each slot to one node. A node
+that lacks a slot replies with a *redirect*: MOVED if another node has the slot now, or ASK while the slot
+migrates. A *suspect* is a node that has not replied since its last failure.
+
+redis-py's client for clusters would not do: it retries and sleeps past any deadline, and cannot be aborted.
 """
 
 import re
@@ -16,76 +20,107 @@ from zkcoord._stores.redis.settings import Address
 
 _SLOTS = 16384
 
-#: Depending on its version, redis-py has the kind in the class of the error, or in its text.
+#: Matches a redirect. Depending on its version, redis-py has the kind in the class of the error, or in its
+#: text.
 _REDIRECT = re.compile(r"(?i).*?(?P<kind>moved|ask)(Error:)? \d+ (?P<host>\S*):(?P<port>\d+)")
 
-#: Most nodes that one command is sent to. During a failover, two may point at each other.
+#: The maximum number of nodes that one command is sent to. During a failover, two nodes may point at each
+#: other.
 _HOPS = 4
 
-#: How long other threads wait for the one that tries a node after its failure, in seconds.
+#: Seconds for which other threads wait for the one thread that tries a suspect.
 _PROBE_S = 0.25
 
 
 class ClusterNodes:
     """
-    What all connections of a client know about its servers. None stands for the address in its settings. Thread-safe.
+    What all connections of a client know about its nodes. Thread-safe.
+
+    The address None stands for the address in the client's settings. `remap` translates an address that the
+    cluster reports into the address at which this client reaches the node.
 
     Attributes:
-        owners: by slot, as far as they are known.
-        aliases: for an address in the settings, the one by which the cluster knows the node that last answered there.
-        suspects: the nodes that have not answered since their last failure.
+        owners: the node of each slot, as far as it is known.
+        aliases: for an address in the settings, the address by which the cluster knows the node that last
+            replied there.
+        suspects: the nodes that have not replied since their last failure.
     """
 
     def __init__(self, known: list[Address], remap: Callable[[Address], Address] | None) -> None:
+        # All known nodes, each with the rank of its last failure: larger is later, and 0 is never.
         self._failures: dict[Address | None, int] = dict.fromkeys(known, 0) if known else {None: 0}
         self._remap = remap
         self.aliases: dict[Address | None, Address] = {}
         self.owners: dict[int, Address | None] = {}
         self.suspects: set[Address | None] = set()
-        self._probes: dict[Address | None, list[float]] = {}  # since when a thread tries a suspect
+        # For each suspect that a thread is trying, a list with the start time. The list's identity tells
+        # which thread it is.
+        self._probes: dict[Address | None, list[float]] = {}
 
     def preferred_node(self) -> Address | None:
-        """Return the node whose last failure is longest ago."""
+        """Return a node that has never failed, or else the node whose last failure is longest ago."""
         return min(self._failures.copy().items(), key=lambda item: item[1])[0]
 
     def add(self, host: str, port: int) -> Address:
-        """Note a node by the address that the cluster tells; return how this client reaches it."""
+        """
+        Register a node by the address that the cluster reports. Return the address at which this client
+        reaches it.
+        """
         address = self._remap((host, port)) if self._remap else (host, port)
         self._failures.setdefault(address, 0)
         return address
 
     def mark_failed(self, address: Address | None) -> None:
-        """Ask other nodes from now on: one of them may have taken over."""
+        """
+        Make a node a suspect under all its addresses, and prefer other nodes: one of them may have taken
+        over.
+        """
         address = self.aliases.get(address, address)
-        for one in [*(alias for alias, node in self.aliases.copy().items() if node == address), address]:
-            self._failures[one] = max(self._failures.copy().values()) + 1
-            self.suspects.add(one)
+        for failed_address in [
+            *(alias for alias, node in self.aliases.copy().items() if node == address),
+            address,
+        ]:
+            self._failures[failed_address] = max(self._failures.copy().values()) + 1
+            self.suspects.add(failed_address)
 
     @contextmanager
     def using(self, address: Address | None) -> Iterator[None]:
-        """Let only one thread wait for a suspect. The others have locks on other nodes to renew."""
-        ours = [clock.now()]
+        """
+        Surround a request to a node. If the request succeeds, the node is no longer a suspect.
+
+        Only one thread at a time may try a suspect. The others wait briefly and then raise `ConnectionError`,
+        since they have locks on other nodes to renew.
+        """
+        own_probe = [clock.now()]
         try:
-            while address in self.suspects and (probe := self._probes.setdefault(address, ours)) is not ours:
+            while (
+                address in self.suspects
+                and (probe := self._probes.setdefault(address, own_probe)) is not own_probe
+            ):
                 if clock.now() >= probe[0] + _PROBE_S:
                     raise ConnectionError("the node of the cluster that has the lock does not answer")
                 clock.sleep(0.01)
             yield
             self.suspects.discard(address)
         finally:
-            if self._probes.get(address) is ours:
+            if self._probes.get(address) is own_probe:
                 del self._probes[address]
 
 
 class ClusterConnection:
     """
-    Connections to the nodes of a cluster, for one thread at a time.
+    Connections to the nodes of a cluster, which are opened when they are needed. For one thread at a time.
+
+    `first` is an open connection of redis-py to `address`, and `connect` opens one to another node.
 
     Attributes:
-        current: the connection that was used last.
+        current: the connection of redis-py that was used last.
+        zkcoord_batch: the running batch, in which several operations share round trips; None if there is
+            none.
+        zkcoord_on_answer: is called after each reply, to give the operation more time.
     """
 
-    zkcoord_batch: object = None  # see `leases.batch`
+    zkcoord_batch: object = None
     _has_asked_for_slots = False
 
     def __init__(
@@ -102,18 +137,21 @@ class ClusterConnection:
         self._nodes = nodes
         self._connect = connect
         self._errors = redis.exceptions
+        # The node of `first`, which gets the commands for slots whose node is unknown.
         self._home = address
         own_id = self._tell("MYID")
-        for _, _, *servers in self._tell("SLOTS") or ():  # for when this node is gone
-            for host, port, *more in servers:
-                known = nodes.add(host.decode() if host else first.host, port)
-                if own_id in more:
-                    self._home = known
-                    nodes.aliases[address] = known
+        # Learn all nodes now, for the time when this node is gone.
+        for _, _, *servers in self._tell("SLOTS") or ():
+            for host, port, *node_details in servers:
+                node_address = nodes.add(host.decode() if host else first.host, port)
+                if own_id in node_details:
+                    self._home = node_address
+                    nodes.aliases[address] = node_address
         nodes.suspects.difference_update((address, self._home))
-        self._open = {self._home: first}
+        self._open = {self._home: first}  # the open connections by address
 
     def _tell(self, what: str) -> Any:
+        """Send a CLUSTER command to the current node, and return its reply; None if the node refuses it."""
         self.current.send_command("CLUSTER", what)
         with suppress(self._errors.ResponseError):  # a proxy, or a user with few rights
             return self.current.read_response()
@@ -121,28 +159,31 @@ class ClusterConnection:
 
     def masters(self) -> Iterator[Any]:
         """Yield a connection to each node that has slots. A proxy stands for all of them."""
-        places = {
+        reported_addresses = {
             (host.decode() if host else self.current.host, port)
             for _, _, (host, port, *_), *_ in self._tell("SLOTS") or ()
         }
-        if not places:
+        if not reported_addresses:
             yield self.current
-        for place in places:
-            address = self._nodes.add(*place)
+        for reported_address in reported_addresses:
+            address = self._nodes.add(*reported_address)
             if address not in self._open:
                 self._open[address] = self._connect(address)
             self.current = self._open[address]
             yield self.current
 
     def load_slots(self) -> None:
-        """Ask which node has each slot, unless that is known. Otherwise, each slot would cost a redirect."""
+        """Read which node has each slot, unless all are known. Otherwise, each slot would cost a redirect."""
         if len(self._nodes.owners) < _SLOTS:
             for first, last, (host, port, *_), *_ in self._tell("SLOTS") or ():
                 address = self._nodes.add(host.decode() if host else self.current.host, port)
                 self._nodes.owners |= dict.fromkeys(range(first, last + 1), address)
 
     def group_by_node(self, keys: Iterable[str]) -> list[list[str]]:
-        """Group keys by the node that had them last. Leaves out those of nodes that have failed lately."""
+        """
+        Group keys by the node that had them last. Keys of unknown nodes form one group; those of suspects are
+        left out.
+        """
         groups: dict[Address | None, list[str]] = {}
         for key in keys:
             groups.setdefault(self._nodes.owners.get(slot_of(key)), []).append(key)
@@ -150,14 +191,15 @@ class ClusterConnection:
 
     def on_node[T](self, key: str, ask: Callable[[Any], T], *, may_share: bool = False) -> T:
         """
-        Call `ask`, which sends one command and reads its answer, with a connection to the node that has a key.
+        Call `ask` with a connection to the node that has `key`, and return its result.
 
-        With `may_share`, that connection takes part in the running batch, unless its node has failed lately.
+        `ask` sends one command and reads its reply. It is called again after each redirect. With `may_share`,
+        the connection takes part in the running batch, unless its node is a suspect or the slot is migrating.
         """
         slot = slot_of(key)
         nodes = self._nodes
         address = nodes.owners.get(slot)
-        is_moving = False
+        is_migrating = False
         if slot not in nodes.owners or address in nodes.suspects:
             address = nodes.preferred_node() if self._home in nodes.suspects else self._home
         for _ in range(_HOPS):
@@ -167,16 +209,16 @@ class ClusterConnection:
                         self._open[address] = self._connect(address)
                     node = self._open[address]
                     self.current = node
-                    if is_moving:
+                    if is_migrating:
                         node.send_command("ASKING")
                         node.read_response()
-                    node.zkcoord_has_one_command = is_moving  # ASKING covers only the next one
-                    is_alone = is_moving or address in nodes.suspects or not may_share
-                    node.zkcoord_batch = None if is_alone else self.zkcoord_batch
-                    answer = ask(node)
-                if not is_moving:
+                    node.zkcoord_has_one_command = is_migrating  # ASKING covers only the next command
+                    skips_batch = is_migrating or address in nodes.suspects or not may_share
+                    node.zkcoord_batch = None if skips_batch else self.zkcoord_batch
+                    reply = ask(node)
+                if not is_migrating:
                     nodes.owners[slot] = address
-                return answer
+                return reply
             except self._errors.ResponseError as error:
                 if re.search("(?i)clusterdown", describe_error(error)):
                     nodes.mark_failed(address)
@@ -184,8 +226,8 @@ class ClusterConnection:
                 if redirect is None:
                     raise
                 address = nodes.add(redirect["host"] or self.current.host, int(redirect["port"]))
-                is_moving = redirect["kind"].lower() == "ask"
-                if not is_moving:
+                is_migrating = redirect["kind"].lower() == "ask"
+                if not is_migrating:
                     self._note_moved(slot, address)
             except self._errors.ConnectionError, self._errors.TimeoutError:
                 nodes.mark_failed(address)
@@ -194,14 +236,23 @@ class ClusterConnection:
         raise ConnectionError("the nodes of the cluster disagree on which of them has the lock")
 
     def _note_moved(self, slot: int, address: Address) -> None:
-        """Note a redirect. In a batch, many more would follow, each with a round trip of its own."""
+        """
+        Record a slot's new node after a MOVED redirect.
+
+        The first time that this happens in a batch, read all slots: many more redirects would follow, each
+        with a round trip of its own.
+        """
         if self.zkcoord_batch is not None and not self._has_asked_for_slots:
             self._has_asked_for_slots = True
             self.load_slots()
         self._nodes.owners[slot] = address
 
     def send_batch(self, commands: list[tuple[Any, bytes]]) -> list[Any]:
-        """Send each packed command over its connection, and only then read the answers. Errors of Redis are answers."""
+        """
+        Send each packed command over its connection, and only then read the replies.
+
+        Return the replies in the order of the commands. An error reply is returned, not raised.
+        """
         packets: dict[Any, list[bytes]] = {}
         for node, command in commands:
             packets.setdefault(node, []).append(command)
@@ -217,6 +268,7 @@ class ClusterConnection:
             raise
 
     def _read_answer(self, node: Any) -> Any:
+        """Read a node's next reply. An error reply is returned, not raised."""
         self.current = node
         try:
             return node.read_response()
@@ -230,5 +282,5 @@ class ClusterConnection:
 
 
 def slot_of(key: str) -> int:
-    """Return the slot of a key with a hash tag."""
+    """Return the hash slot of a key that has a hash tag, which is the part in braces."""
     return crc_hqx(key.partition("{")[2].partition("}")[0].encode(), 0) % _SLOTS

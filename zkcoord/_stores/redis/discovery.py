@@ -1,7 +1,11 @@
 """
-Asks a client's sentinels on connections of our own, which leave a dead host quickly, but wait for a slow answer.
+Finds a Redis master through the user's sentinels, but on zkcoord's own connections to them.
 
-redis-py 8 waits 5 s for a dead sentinel by default, and earlier versions wait for minutes.
+These connections give up on a dead host quickly, but wait for a slow reply. The user's would not do: redis-py
+8 waits 5 s for a dead sentinel by default, and earlier versions wait for minutes.
+
+redis-py's ``Sentinel`` object has a client for each sentinel. A *copy* is zkcoord's client with the settings
+of one of those.
 """
 
 import socket
@@ -16,41 +20,53 @@ from zkcoord._stores.redis.settings import SENTINEL_TIMEOUT_S, Address, settings
 
 _TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
 
-#: For each of the user's clients of a sentinel, the key of its settings, and our client with these.
+#: For each of the user's clients of a sentinel: the key of its settings, and the copy that was made with
+#: them.
 _copies: WeakKeyDictionary[Any, tuple[str, Any]] = WeakKeyDictionary()
 
-#: When each of our clients last named a master.
+#: When each copy last named a master.
 _answered_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 
 
 def with_own_sentinels(pool: Any) -> Any:
-    """Return a pool for threads that finds the same server. A subclass or mock may find another, so it is kept."""
+    """
+    Return a Sentinel pool for threads that finds the same server as the user's `pool`, but through copies.
+
+    If a pool for threads involves a subclass or a mock, it is returned as it is, since it may find another
+    server.
+    """
     import redis
 
-    theirs = pool.sentinel_manager
+    users_sentinel = pool.sentinel_manager
     is_plain = (
-        (type(pool), type(theirs)) == (redis.sentinel.SentinelConnectionPoolProxy, redis.Sentinel)
-        and not any(map(callable, [*vars(theirs).values()]))
-        and all(type(one) is redis.Redis for one in theirs.sentinels)
+        (type(pool), type(users_sentinel)) == (redis.sentinel.SentinelConnectionPoolProxy, redis.Sentinel)
+        and not any(map(callable, [*vars(users_sentinel).values()]))
+        and all(type(client) is redis.Redis for client in users_sentinel.sentinels)
     )
     if is_plain or isinstance(pool, redis.asyncio.SentinelConnectionPool):
-        return redis.SentinelConnectionPool(pool.service_name, _Sentinels(theirs), is_master=pool.is_master)
+        return redis.SentinelConnectionPool(
+            pool.service_name, _Sentinels(users_sentinel), is_master=pool.is_master
+        )
     return pool
 
 
 class _Sentinels:
-    """Stands in for the user's ``Sentinel``, whose list it reads for each search. Thread-safe."""
+    """
+    Replaces the user's ``Sentinel`` object, whose list of clients it reads again for each search.
+    Thread-safe.
+    """
 
     def __init__(self, theirs: Any) -> None:
         self._theirs = theirs
 
     @property
     def sentinels(self) -> list[Any]:
-        """Our clients, beginning with the one that has answered last."""
-        ours = map(self._copy_of, [*self._theirs.sentinels])
-        return sorted(ours, key=lambda one: _answered_at.get(one, float("-inf")), reverse=True)
+        """The copies of the user's clients, beginning with the copy that has last named a master."""
+        copies = map(self._copy_of, [*self._theirs.sentinels])
+        return sorted(copies, key=lambda client: _answered_at.get(client, float("-inf")), reverse=True)
 
     def discover_master(self, service_name: str) -> Address:
+        """Ask the sentinels for the master's address, and remember which sentinel has replied."""
         search = self._search()
         master: Address = search.discover_master(service_name)
         _answered_at[search.sentinels[0]] = clock.now()
@@ -60,15 +76,24 @@ class _Sentinels:
         return self._search().discover_slaves(service_name)
 
     def _copy_of(self, client: Any) -> Any:
+        """
+        Return the copy of one of the user's clients. A new copy is made if the client's settings have
+        changed.
+        """
         key = settings_of(client).key
-        known = _copies.get(client)
-        if known is None or known[0] != key:
-            known = key, _copy(client, self._theirs.sentinel_kwargs)
-            _copies[client] = known
-        return known[1]
+        cached = _copies.get(client)
+        if cached is None or cached[0] != key:
+            cached = key, _copy(client, self._theirs.sentinel_kwargs)
+            _copies[client] = cached
+        return cached[1]
 
     def _search(self) -> Any:
-        """Return a new ``Sentinel``. It swaps the one that answers to the front, and two threads could lose one."""
+        """
+        Return a new ``Sentinel`` of redis-py with the copies, for one search.
+
+        It cannot be shared: it swaps the client that replies to the front of its list, and two threads that
+        do so could lose a client.
+        """
         import redis
 
         ip = getattr(self._theirs, "_force_master_ip", None)
@@ -79,31 +104,49 @@ class _Sentinels:
         return search
 
 
-def _copy(client: Any, given: dict[str, Any]) -> Any:
-    """Return a client for threads. It has our limits only where the user has chosen no timeout."""
+def _copy(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
+    """
+    Return a client for threads with the settings of the user's `client` of one sentinel.
+
+    It has zkcoord's timeouts only where the user has chosen none. `sentinel_kwargs` are those of the user's
+    ``Sentinel``.
+    """
     import redis
 
     settings = settings_of(client)
-    theirs = client.connection_pool.connection_kwargs
-    usual = signature_of(redis.Redis.__init__).parameters
-    answer_s, connect_s = (
-        theirs.get(name) if name in given or theirs.get(name) != usual[name].default else None
+    users_options = client.connection_pool.connection_kwargs
+    default_parameters = signature_of(redis.Redis.__init__).parameters
+    # The timeouts that the user has chosen; None for a timeout that is only redis-py's default.
+    reply_timeout_s, connect_timeout_s = (
+        users_options.get(name)
+        if name in sentinel_kwargs or users_options.get(name) != default_parameters[name].default
+        else None
         for name in _TIMEOUTS
     )
-    connect_s = connect_s or min(answer_s or SENTINEL_TIMEOUT_S, theirs.get("socket_connect_timeout") or inf)
-    options = settings.options | {name: theirs[name] for name in ("host", "port") if name in theirs}
-    options |= {"socket_timeout": theirs.get("socket_timeout"), "socket_connect_timeout": connect_s}
-    if not answer_s and "path" not in options and has_tcp_user_timeout():
-        # A slow sentinel's host acknowledges packets, and a dead one does not. The limit also applies to a connect.
-        limit_ms = int(1000 * max(DEAD_HOST_TIMEOUT_S, connect_s))
-        probes = {
-            socket.TCP_USER_TIMEOUT: limit_ms,
+    connect_timeout_s = connect_timeout_s or min(
+        reply_timeout_s or SENTINEL_TIMEOUT_S, users_options.get("socket_connect_timeout") or inf
+    )
+    options = settings.options | {
+        name: users_options[name] for name in ("host", "port") if name in users_options
+    }
+    options |= {
+        "socket_timeout": users_options.get("socket_timeout"),
+        "socket_connect_timeout": connect_timeout_s,
+    }
+    if not reply_timeout_s and "path" not in options and has_tcp_user_timeout():
+        # A slow sentinel's host acknowledges packets, and a dead one does not. This timeout also applies to a
+        # connect.
+        tcp_timeout_ms = int(1000 * max(DEAD_HOST_TIMEOUT_S, connect_timeout_s))
+        keepalive_options = {
+            socket.TCP_USER_TIMEOUT: tcp_timeout_ms,
             socket.TCP_KEEPIDLE: DEAD_HOST_TIMEOUT_S,
             socket.TCP_KEEPINTVL: 1,
         }  # type: ignore[attr-defined, unused-ignore]
         options["socket_keepalive"] = True
-        options["socket_keepalive_options"] = probes | (given.get("socket_keepalive_options") or {})
-    # An idle connection may have been closed, as by a lost probe.
+        options["socket_keepalive_options"] = keepalive_options | (
+            sentinel_kwargs.get("socket_keepalive_options") or {}
+        )
+    # Retry once: an idle connection may have been closed, as after a lost keepalive probe.
     options["retry"] = redis.retry.Retry(redis.backoff.NoBackoff(), 1, (redis.ConnectionError,))
     options["retry_on_error"] = [redis.ConnectionError]
     return redis.Redis(connection_pool=redis.ConnectionPool(settings.connection_class, **options))

@@ -11,11 +11,11 @@ COMMANDS = (
     " info select asking cluster|slots cluster|myid"
 ).split()
 
-#: redis-py turns the codes that it knows into classes, and leaves the others at the start of the text. Redis 6 has the
-#: code of an error in a script after a dash.
+#: The error codes and exception classes of each kind. redis-py turns the codes that it knows into classes,
+#: and leaves the others at the start of the text. Redis 6 has the code of an error in a script after a dash.
 _CODES = {
     ErrorKind.STARTING: "LOADING BusyLoadingError",
-    ErrorKind.BLOCKED: "EvictingError",  # ours; it leaves the connection sound
+    ErrorKind.BLOCKED: "EvictingError",  # raised by zkcoord; it leaves the connection sound
     ErrorKind.NO_PERMISSION: "NOPERM NoPermissionError",
     ErrorKind.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
@@ -23,34 +23,42 @@ _CODES = {
     ErrorKind.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
     " ClusterDownError TryAgainError MovedError AskError OOM OutOfMemoryError MISCONF",
 }
-_VERDICTS = {code: verdict for verdict, codes in _CODES.items() for code in codes.split()}
+_VERDICTS = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
 
-# These have only the code ERR, or come from TLS.
+# These errors are known only by their text, since they have only the code ERR, or come from TLS.
 _NO_RIGHT = re.compile("executing the script can't|ACL failure in script")
 _REFUSED = re.compile(
     "DB index is out of range|without any password configured|Client names cannot|unknown command"
     "|SELECT is not allowed|certificate verify failed|No cipher can be selected"
     "|WRONG_VERSION_NUMBER|ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERT|PROTOCOL)|PEM lib|KEY_VALUES|NO_CERTIFICATE"
 )
+#: Errors that pass by themselves, and so count as an outage.
 _PASSES = re.compile("(?i)max number of clients|max concurrent|too many connections|try again")
 
 
 def classify(error: Exception) -> ErrorKind:
-    """As `Backend.classify`."""
-    kinds = [kind.__name__ for kind in type(error).__mro__]
+    """
+    Return the kind of an error from a connect or a command, which decides whether it is retried.
+
+    An error reply that is not known is `ErrorKind.UNKNOWN`. Any other unknown error, as of the network, is an
+    outage.
+    """
+    class_names = [kind.__name__ for kind in type(error).__mro__]
     text = describe_error(error)
-    for code in (*kinds, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
+    for code in (*class_names, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
         if code in _VERDICTS:
             return _VERDICTS[code]
     if _NO_RIGHT.search(text):
         return ErrorKind.NO_PERMISSION
     if _REFUSED.search(text):
         return ErrorKind.REFUSED
-    return ErrorKind.UNKNOWN if "ResponseError" in kinds and not _PASSES.search(text) else ErrorKind.OUTAGE
+    return (
+        ErrorKind.UNKNOWN if "ResponseError" in class_names and not _PASSES.search(text) else ErrorKind.OUTAGE
+    )
 
 
 def grant_commands(user: str, namespace: str) -> str:
-    """Return the commands that give a user all that zkcoord needs, and take nothing away."""
+    """Return a hint with the ACL commands that give a user all that zkcoord needs, and take nothing away."""
     rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (
         "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which is"

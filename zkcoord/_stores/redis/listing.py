@@ -1,4 +1,14 @@
-"""Reads the queues or records of many locks in one round trip to each node."""
+"""
+Reads the queues or records of many locks from Redis, in one round trip to each node.
+
+A *record* is a versioned value that a job or election stores under a lock, as a field of that lock's hash. A
+*reservation* is held by names instead of processes; its records are stored under its *queue lock*, in a hash
+of another kind. A key's *kind* is the word between ``zkcoord:`` and the lock's path, such as ``records:``.
+The lock's own key has none.
+
+Each script here takes the keys of any number of locks, and replies with a list that has an item for each
+lock.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,7 +23,8 @@ from zkcoord._stores.redis.search import PLACES_KEY_KIND
 #: The keys and the arguments of a script for one lock.
 type _Request = tuple[list[str], list[str | int]]
 
-# KEYS has the hash of records of each lock. ARGV has, for each lock, a number and then so many paths.
+# Reads records. KEYS: the hash of records of each lock. ARGV: for each lock, a count and then that many
+# paths. A lock's reply has the value of each of its paths, or nil.
 _RECORDS = """
 local found, at = {}, 1
 for i = 1, #KEYS do
@@ -22,8 +33,13 @@ for i = 1, #KEYS do
 end
 return found
 """
-# KEYS has five keys for each lock. Its answer has the clock, the holder with its token, each waiter whose place has not
-# expired with its ticket, and the descriptions of a roster's members.
+# Reads queues. KEYS: for each lock, its own key, its last token, its queue, its waiters' entries and its
+# members' descriptions. A lock's reply has:
+#
+# 1. The server's clock in µs.
+# 2. The holder, and then each waiter that has not expired, as (id, data, token, sequence number, remaining
+#    ms).
+# 3. For a semaphore or read/write lock, (id, description) of each holder and waiter.
 _QUEUES = f"""
 local time = redis.call('time')
 local now, found = time[1] * 1000000 + time[2], {{}}
@@ -48,7 +64,9 @@ for at = 1, #KEYS, 5 do
 end
 return found
 """
-# ARGV has a number for each lock. For 0, its next key is a hash to read. Otherwise, count which of so many keys exist.
+# Reads reservations. ARGV has a count for each lock, which says how it uses the next KEYS. For 0, one key is
+# a hash to read. Otherwise, the script counts how many of that many keys exist. A lock's reply is the
+# server's clock in µs, and the hash's fields and values or that number.
 _PLACES = """
 local time, found, at = redis.call('time'), {}, 1
 for i, count in ipairs(ARGV) do
@@ -66,10 +84,10 @@ def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[s
     def request(name: str, keys: list[str]) -> _Request:
         return [_of_kind(keys[0], "records")], [len(wanted[name]), *wanted[name]]
 
-    answers = _run_for_each(connection, _RECORDS, [*wanted], request)
+    replies = _run_for_each(connection, _RECORDS, [*wanted], request)
     return {
         path: value
-        for name, values in answers.items()
+        for name, values in replies.items()
         for path, value in zip(wanted[name], values, strict=True)
         if value
     }
@@ -79,9 +97,11 @@ def read_reservations(
     connection: Any, lines: Sequence[str], others: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, bytes], int, bool]:
     """
-    Return the raw records of reservations by path, the time in ms, and whether any key of `others` exists.
+    Return the raw records of reservations by path, the server's time in ms, and whether any key of `others`
+    exists.
 
-    `others` has kinds of key by lock.
+    `lines` has the paths of the reservations' queue locks. `others` has kinds of key by the path of a lock;
+    such a key would show that a path has another use.
     """
 
     def request(name: str, keys: list[str]) -> _Request:
@@ -90,27 +110,31 @@ def read_reservations(
             len(kinds)
         ]
 
-    answers = _run_for_each(connection, _PLACES, [*lines, *others], request)
-    words = [word for line in lines for word in answers[line][1]]
+    replies = _run_for_each(connection, _PLACES, [*lines, *others], request)
+    words = [word for queue_lock in lines for word in replies[queue_lock][1]]
     values = {path.decode(): value for path, value in zip(words[::2], words[1::2], strict=True)}
-    now_us = min((answers[line][0] for line in lines), default=0)
-    return values, now_us // 1000, any(answers[name][1] for name in others)
+    now_us = min((replies[queue_lock][0] for queue_lock in lines), default=0)
+    return values, now_us // 1000, any(replies[name][1] for name in others)
 
 
 def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]:
-    """As `RecordBackend.read_queues`."""
+    """Return the holder and waiters of each lock, by its path."""
 
     def request(name: str, keys: list[str]) -> _Request:
-        lock, last_token, _, line, waiters = keys
-        return [lock, last_token, line, waiters, _of_kind(lock, "members")], []
+        lock, last_token, _, queue_key, waiters = keys
+        return [lock, last_token, queue_key, waiters, _of_kind(lock, "members")], []
 
     return {
         name: LockListing(
             [
                 QueueEntry(
-                    owner.decode(), data, token, ticket, remaining_s=left_ms / 1000 if left_ms >= 0 else None
+                    owner.decode(),
+                    data,
+                    token,
+                    sequence,
+                    remaining_s=remaining_ms / 1000 if remaining_ms >= 0 else None,
                 )
-                for owner, data, token, ticket, left_ms in queue
+                for owner, data, token, sequence, remaining_ms in queue
             ],
             now_us,
             {owner.decode(): data for owner, data in descriptions},
@@ -120,22 +144,28 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
 
 
 def _of_kind(lock_key: str, kind: str) -> str:
+    """Return a lock's key of another kind, given its own key."""
     return lock_key.replace("zkcoord:", f"zkcoord:{kind}:", 1)
 
 
 def _run_for_each(
     connection: Any, script: str, names: Sequence[str], request: Callable[[str, list[str]], _Request]
 ) -> dict[str, Any]:
-    """Run a script that has an answer for each lock. `request` gets a lock's name and keys."""
+    """
+    Run a script for many locks, and return each lock's reply by its path.
+
+    `request` gets a lock's path and its usual keys, and returns that lock's part of KEYS and ARGV.
+    """
     if isinstance(connection, ClusterConnection):
         requests = [request(name, key_names(connection, f"{{{name}}}")) for name in names]
-        answers = _run_in_cluster(connection, script, requests)
+        replies = _run_in_cluster(connection, script, requests)
     else:
-        answers = _run(connection, script, [request(name, key_names(connection, name)) for name in names])
-    return dict(zip(names, answers, strict=True))
+        replies = _run(connection, script, [request(name, key_names(connection, name)) for name in names])
+    return dict(zip(names, replies, strict=True))
 
 
 def _run(node: Any, script: str, requests: Sequence[_Request]) -> Any:
+    """Run a script once on one server, with the keys and arguments of all requests. Return its reply."""
     keys = [key for own_keys, _ in requests for key in own_keys]
     return _evaluate(
         node, script, len(keys), _pack(*keys), [value for _, values in requests for value in values]
@@ -143,29 +173,44 @@ def _run(node: Any, script: str, requests: Sequence[_Request]) -> Any:
 
 
 def _run_in_cluster(cluster: ClusterConnection, script: str, requests: Sequence[_Request]) -> list[Any]:
-    """The keys of a script must be in one slot, so each lock gets its own, in a pipeline to its node."""
-    by_key = {request[0][0]: request for request in requests}
-    answers: dict[str, Any] = {}
+    """
+    Run a script for each request in a cluster, and return the replies in the order of the requests.
+
+    The keys of a script must be in one hash slot, so each lock gets its own script, in a pipeline to its
+    node.
+    """
+    request_by_first_key = {request[0][0]: request for request in requests}
+    replies: dict[str, Any] = {}
     if len(requests) > 1:
         cluster.load_slots()
-        for keys in cluster.group_by_node(by_key):
-            found = cluster.on_node(keys[0], partial(_pipeline, script, [by_key[key] for key in keys]))
-            answers |= {key: answer for key, answer in zip(keys, found, strict=True) if answer is not None}
-    # Keys without an answer are read one by one, which follows a moved hash slot and raises any other error.
-    for key in by_key.keys() - answers.keys():
-        answers[key] = cluster.on_node(key, partial(_run, script=script, requests=[by_key[key]]))
-    return [answers[key][0] for key in by_key]
+        for keys in cluster.group_by_node(request_by_first_key):
+            node_replies = cluster.on_node(
+                keys[0], partial(_pipeline, script, [request_by_first_key[key] for key in keys])
+            )
+            replies |= {
+                key: reply for key, reply in zip(keys, node_replies, strict=True) if reply is not None
+            }
+    # Keys without a reply are read one by one, which follows a moved hash slot and raises any other error.
+    for key in request_by_first_key.keys() - replies.keys():
+        replies[key] = cluster.on_node(
+            key, partial(_run, script=script, requests=[request_by_first_key[key]])
+        )
+    return [replies[key][0] for key in request_by_first_key]
 
 
 def _pipeline(script: str, requests: Sequence[_Request], node: Any) -> list[Any]:
-    """Return the answer to each request; None for an error, unless it is the first."""
+    """
+    Run a script for each request in one pipeline, and return the replies.
+
+    An error reply becomes None, except that of the first request, which is raised.
+    """
     commands = [
         # The first command loads the script.
         _command_header("EVALSHA" if number else "EVAL", script, len(keys), 3 + len(keys) + len(values))
         + _pack(*keys, *values)
         for number, (keys, values) in enumerate(requests)
     ]
-    answers = _send_pipeline(node, commands)
-    if isinstance(answers[0], Exception):
-        raise answers[0]  # `on_node` takes an answer as proof that the node has the first key.
-    return [None if isinstance(answer, Exception) else answer for answer in answers]
+    replies = _send_pipeline(node, commands)
+    if isinstance(replies[0], Exception):
+        raise replies[0]  # `on_node` takes a normal return as proof that the node has the first key.
+    return [None if isinstance(reply, Exception) else reply for reply in replies]

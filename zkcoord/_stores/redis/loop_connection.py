@@ -1,11 +1,14 @@
 """
-`RedisLoopConnection`: a connection of redis-py while an event loop has borrowed it; see `leases.pipeline`.
+`RedisLoopConnection`: lets an event loop send acquires and releases on a connection of redis-py, without a
+thread.
 
-redis-py still connects, logs in, encrypts and parses. Only its socket does not wait meanwhile. With
-``disconnect_on_error=False``, redis-py keeps the start of an answer whose end is missing, and parses it again later.
+The loop borrows the connection from zkcoord's pool for a while; `leases.pipeline` does that. redis-py still
+connects, logs in, encrypts and parses. But its socket is non-blocking during the loan. With
+``disconnect_on_error=False``, redis-py keeps the start of a reply whose end is missing, and parses it again
+later.
 
-A connection of ``redis.asyncio`` would not do. Only its own loop can close it, so a program that closes its loop by
-hand would get a `ResourceWarning`, and each `asyncio.run` would have to log in anew.
+A connection of ``redis.asyncio`` would not do. Only its own loop can close it, so a program that closes its
+loop by hand would get a `ResourceWarning`, and each `asyncio.run` would have to log in anew.
 """
 
 import os
@@ -21,14 +24,15 @@ lazy from asyncio import AbstractEventLoop
 from zkcoord._runtime.signals import is_from_handler
 from zkcoord._stores.leases.backend import LeaseCommand
 
+#: What a non-blocking socket raises if no data has arrived.
 _WOULD_WAIT = (BlockingIOError, ssl.SSLWantReadError)
 
 
 class ScriptRequest(Protocol):
-    """A request, and the meaning of its answer."""
+    """A call of a Lua script. `parse_reply` turns the script's reply into the result."""
 
     def packed(self, connection: Any, command: str) -> bytes:
-        """Return the request, with ``EVAL`` or ``EVALSHA`` as its command."""
+        """Return the request in Redis's protocol, with ``EVAL`` or ``EVALSHA`` as its command."""
 
     @property
     def parse_reply(self) -> Callable[[Any], object]: ...
@@ -37,50 +41,63 @@ class ScriptRequest(Protocol):
 def loop_connection_of(
     connection: Any, call_of: Callable[[Any, LeaseCommand], ScriptRequest]
 ) -> RedisLoopConnection | None:
-    """As `PoolBackend.loop_connection`. Only for redis-py's own classes: a subclass, such as that of fakeredis, may
-    read in any way."""
-    is_usual = type(connection).__module__ in ("redis.connection", "redis.sentinel")
+    """
+    Wrap a connection for an event loop. `call_of` turns an acquire or release into the call of a script.
+
+    Return None unless the connection is open and of one of redis-py's own classes: a subclass, such as that
+    of fakeredis, may read in any way.
+    """
+    is_redis_py_class = type(connection).__module__ in ("redis.connection", "redis.sentinel")
     return (
         RedisLoopConnection(connection, call_of)
-        if is_usual and isinstance(connection._sock, socket.socket)
+        if is_redis_py_class and isinstance(connection._sock, socket.socket)
         else None
     )
 
 
 class RedisLoopConnection:
-    """The `LoopConnection` of Redis."""
+    """
+    A connection while an event loop has borrowed it. No method waits. One thread at a time may call them.
+    """
 
-    _reader: _SocketWatcher | None = None
+    _reader: _SocketWatcher | None = None  # None outside a loan
 
     def __init__(self, connection: Any, call_of: Callable[[Any, LeaseCommand], ScriptRequest]) -> None:
-        from redis import exceptions  # here, since an import for each answer is slow
+        # Imported here, since an import for each reply is slow.
+        from redis import exceptions
 
         self._errors = exceptions
         self._connection = connection
         self._call_of = call_of
         self._socket: socket.socket = connection._sock
         self._timeout_s = self._socket.gettimeout()
+        # The calls that have no reply yet, oldest first, each with its tag.
         self._calls: deque[tuple[ScriptRequest, object]] = deque()
         self._unsent: list[bytes] = []
 
     def open(self, loop: AbstractEventLoop, on_readable: Callable[[], None]) -> bool:
+        """
+        Begin the loan: have `loop` call `on_readable` when replies arrive. Return False if the loop cannot be
+        used.
+        """
         if (eviction := self._connection.zkcoord_eviction) is not None and eviction.is_refusing:
-            return False  # here, each refusal would cost the connection
-        reader = _readers.get(self._socket)
-        if reader is None or reader.loop is not loop:
+            return False  # on this path, each refusal for lack of memory would cost the connection
+        watcher = _readers.get(self._socket)
+        if watcher is None or watcher.loop is not loop:
             try:
-                reader = _SocketWatcher(loop, self._socket)
-                _readers[self._socket] = reader
+                watcher = _SocketWatcher(loop, self._socket)
+                _readers[self._socket] = watcher
             except (NotImplementedError, OSError) as error:  # an unusual loop, or no file descriptor is left
                 if is_from_handler(error):
                     raise
                 return False
-        self._reader = reader
-        reader.on_readable = on_readable
+        self._reader = watcher
+        watcher.on_readable = on_readable
         self._socket.settimeout(0.0)
         return True
 
     def send(self, question: LeaseCommand, tag: object) -> None:
+        """Queue an acquire or release for the next `flush`. `receive` returns `tag` with its result."""
         self._send(self._call_of(self._connection, question), tag, "EVALSHA")
 
     def _send(self, call: ScriptRequest, tag: object, command: str) -> None:
@@ -88,6 +105,7 @@ class RedisLoopConnection:
         self._unsent.append(call.packed(self._connection, command))
 
     def flush(self) -> None:
+        """Send the queued requests. Raises `ConnectionError` if Sentinel has named another master."""
         connection, unsent, self._unsent = self._connection, self._unsent, []
         if unsent:
             if (watch := connection.zkcoord_watch) is not None:
@@ -95,11 +113,17 @@ class RedisLoopConnection:
             connection.send_packed_command([b"".join(unsent)], check_health=False)
 
     def receive(self) -> tuple[object, object] | None:
+        """
+        Return the tag and result of the oldest request; None if its reply has not arrived in full.
+
+        If the server does not know a script, the request is queued again with the script's text, for the next
+        `flush`.
+        """
         while True:
             try:
-                answer = self._connection.read_response(disconnect_on_error=False)
+                reply = self._connection.read_response(disconnect_on_error=False)
             except self._errors.NoScriptError as error:
-                error.__traceback__ = None  # as in `backend._send_script`
+                error.__traceback__ = None  # so that the error keeps no frame's variables alive
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
                 if isinstance(error.__context__, _WOULD_WAIT):
@@ -107,27 +131,30 @@ class RedisLoopConnection:
                 raise
             else:
                 call, tag = self._calls.popleft()
-                return tag, call.parse_reply(answer)
+                return tag, call.parse_reply(reply)
 
     def close(self) -> None:
-        reader, self._reader = self._reader, None
-        if reader is not None:
-            reader.on_readable = None
+        """
+        End the loan, and make the socket block again. Safe to call twice, and if the connection is broken.
+        """
+        watcher, self._reader = self._reader, None
+        if watcher is not None:
+            watcher.on_readable = None
             if self._socket.fileno() >= 0:  # else redis-py has closed it
                 self._socket.settimeout(self._timeout_s)
 
 
 class _SocketWatcher:
     """
-    Has a loop watch a socket. Only the loop keeps it alive.
+    Has an event loop watch a socket. Between two loans, only the loop keeps this object alive.
 
-    It stays after a loan, since the next one is probably the same loop's. It leaves when the socket becomes readable
-    between two loans: a thread has got an answer, or the connection has ended. The loop gets a descriptor of its own,
-    or it would confuse that of a closed connection with the next file's.
+    The watch continues after a loan, since the next loan is probably the same loop's. It ends when the socket
+    becomes readable between two loans: then a thread has got a reply, or the connection has ended. The loop
+    gets a file descriptor of its own, or it would confuse that of a closed connection with the next file's.
 
     Attributes:
-        loop: None when it has left.
-        on_readable: None between two loans.
+        loop: the loop that watches; None once the watch has ended.
+        on_readable: the callback of the current loan; None between two loans.
     """
 
     on_readable: Callable[[], None] | None = None
@@ -142,6 +169,7 @@ class _SocketWatcher:
         self.loop = loop
 
     def _read(self, loop: AbstractEventLoop, descriptor: int) -> None:
+        """Handle a readable socket: call the loan's callback, or end the watch if there is no loan."""
         if (on_readable := self.on_readable) is not None:
             on_readable()
         else:
@@ -153,5 +181,5 @@ class _SocketWatcher:
             close(self._descriptor)
 
 
-#: The newest of each socket.
+#: The newest watcher of each socket.
 _readers = weakref.WeakValueDictionary[socket.socket, _SocketWatcher]()

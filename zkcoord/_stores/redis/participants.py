@@ -1,8 +1,18 @@
 """
-`RedisParticipantBackend`: the steps of semaphores and read/write locks on Redis. Each is one script.
+`RedisParticipantBackend`: stores semaphores and read/write locks on Redis. Each operation is one Lua script.
 
-The roster of ``/a`` stands in ``zkcoord:/a``, after the owner `SHARED_OWNER`; its last token is ``zkcoord:token:/a``.
-The hash ``zkcoord:members:/a`` has the descriptions of its members, by id. All three expire with the last lease.
+The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The
+scripts only append an *entry* to that text, or replace parts of it; clients decide who holds the lock. In a
+new entry, the scripts replace placeholders by a new fencing token, and by an expiry. The *span* is the time
+until that expiry.
+
+All scripts get three keys. For the lock ``/a``, they are:
+
+1. ``zkcoord:/a``: `SHARED_OWNER`, where a plain lock has its holder's id, and then the list
+2. ``zkcoord:token:/a``: the last token
+3. ``zkcoord:members:/a``: a hash with the description of each member, by id
+
+All three expire with the last lease.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -24,8 +34,9 @@ from zkcoord._stores.redis.backend import FIND_PLACES_LUA, IS_RESERVED_LUA, LEAS
 from zkcoord._stores.redis.client import namespace, on_node
 from zkcoord._stores.redis.eviction import with_memory_check
 
-# The answer is one string, which a client reads much faster than a list: whether the roster was written, the
-# server's clock, a space, and the value of the lock's key.
+# The start of the scripts, which reads the lock's key and the clock. `answer` returns a *snapshot* as one
+# string, which a client reads much faster than a list: 1 if the list was written or else 0, the server's
+# clock in µs, a space, and the value of the lock's key.
 _READ = """
 local lock, last_token, members = unpack(KEYS)
 local time = redis.call('time')
@@ -33,7 +44,8 @@ local now, held = time[1] * 1000000 + time[2], redis.call('get', lock)
 local function digits(number) return string.format('%.0f', number) end
 local function answer(is_changed) return is_changed .. digits(now) .. ' ' .. (held or '') end
 """
-# ARGV[1] is the span. `fill` replaces the placeholders in a new entry. `save` never shortens the time of the keys.
+# The start of the scripts that write. ARGV[1] is the span in µs. `fill` replaces the placeholders in a new
+# entry. `save` stores the list, and returns the snapshot; it never shortens the lifetime of the keys.
 _WRITE = f"""{_READ}
 local is_roster, token = held and string.sub(held, 1, 32) == '{SHARED_OWNER}', nil
 local function fill(text)
@@ -51,7 +63,11 @@ local function save()
   return answer('1')
 end
 """
-# ARGV ends in a `CapacityCondition`: its maximum, and then each string with its cost.
+# Appends an entry. ARGV: the span; the member's id, entry and description; a string that the list must
+# contain; the header for a new list, or ""; and a `CapacityCondition`, as its maximum and then each string
+# with its cost.
+#
+# The reply is a snapshot. If a `Reservation` uses the path, that has `RESERVED_OWNER` as the value.
 _JOIN = with_memory_check(f"""{_WRITE}
 local _, me, entry, data, match, head, most = unpack(ARGV)
 local function has_room()
@@ -74,14 +90,17 @@ end
 if data ~= '' then redis.call('hset', members, me, data) end
 return save()
 """)
-# ARGV ends in notifications, one to a line: a channel, a space and the message. `pcall` ignores a missing permission.
+# Notifies waiters; it has no reply. The last of ARGV has the notifications, one to a line: a channel, a space
+# and the message. `pcall` ignores a missing permission.
 _NOTIFY = r"""
 for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pcall('publish', channel, message) end
 """
-# After the span, ARGV has the four fields of each `ParticipantEdit`.
+# Replaces parts of the list. ARGV: the span; the member's id, old text, new text and description of each
+# `ParticipantEdit`; and the notifications, which are sent only if an edit applies. The reply is a snapshot.
 #
-# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the script
-# begins with an empty HDEL, and holders keep their leases. An edit leaves the roster about as long as it was.
+# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the
+# script begins with an empty HDEL, and holders keep their leases. An edit leaves the list about as long as it
+# was.
 _SWAP = f"""{_WRITE}
 local is_changed = false
 redis.call('hdel', members, '')
@@ -98,8 +117,13 @@ if not is_changed then return answer('0') end
 return save()
 """
 LEASING_SCRIPTS.add(_SWAP)
+#: Only reads. It has no ARGV, and the reply is a snapshot.
 _SNAPSHOT = f"{_READ} return answer('0')"
-# The next token will be the clock. A token that is ahead of the clock is kept, as long as a plain lock would.
+# Deletes the list and the descriptions if the lock's key is exactly ARGV[1]. The reply is 1 if it was, else
+# 0.
+#
+# The last token is deleted, too, since the next token will be the clock. But a token that is ahead of the
+# clock is kept, for as long as a plain lock would keep it.
 _CLOSE = f"""{_READ}
 if held ~= ARGV[1] then return 0 end
 if tonumber(redis.call('get', last_token) or 0) < now then
@@ -110,6 +134,7 @@ else
 end
 return 1
 """
+#: ARGV: the ids of members. The reply has the description of each, or "".
 _DESCRIPTIONS = """
 local found = {}
 for i = 1, #ARGV do found[i] = redis.call('hget', KEYS[3], ARGV[i]) or '' end
@@ -118,7 +143,7 @@ return found
 
 
 class RedisParticipantBackend:
-    """The `ParticipantBackend` of Redis."""
+    """The `ParticipantBackend` of Redis. `name` is always a lock's path."""
 
     def join(
         self,
@@ -131,6 +156,12 @@ class RedisParticipantBackend:
         head: str,
         room: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
+        """
+        Append ``entry.new`` to the list, and return the path's state afterwards.
+
+        The list must contain `match`, meet the condition `room`, and not have this member yet. If the path is
+        free, begin a list with `head`, unless that is empty. In all other cases, change nothing.
+        """
         costs = [word for pair in room.costs.items() for word in pair]
         values = span_us, entry.owner, entry.new, entry.data, match, head, room.max_cost, *costs
         return _snapshot(_run(connection, _JOIN, name, *values))
@@ -143,19 +174,27 @@ class RedisParticipantBackend:
         span_us: int,
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> ParticipantsSnapshot:
+        """
+        Apply each edit whose old text is still in the list, and return the path's state afterwards.
+
+        If any edit applies, notify the waiters in `notified`, which has tokens by id.
+        """
         words = [word for edit in edits for word in edit]
         return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
 
     def max_edits(self, connection: Any) -> int:
-        return 256  # the server serves nobody else meanwhile
+        """Return how many edits one `apply_edits` may have."""
+        return 256  # the server serves nobody else while a script runs
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
         return _snapshot(_run(connection, _SNAPSHOT, name))
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
+        """Delete the list and all descriptions if the list is exactly `text`. Return whether it was."""
         return bool(_run(connection, _CLOSE, name, SHARED_OWNER + text))
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
+        """Return the descriptions of members by id. A missing description is empty."""
         return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
@@ -163,26 +202,36 @@ class RedisParticipantBackend:
 
 
 def _lines(connection: Any, notified: Mapping[str, int]) -> str:
+    """
+    Return the argument for `_NOTIFY` that sends each waiter its id and token, on the channel of its process.
+    """
     return "\n".join(
-        f"{namespace(connection)}wake:{one[:CHANNEL_CHARS]} {one} {notified[one]}" for one in notified
+        f"{namespace(connection)}wake:{owner[:CHANNEL_CHARS]} {owner} {notified[owner]}" for owner in notified
     )
 
 
-def _snapshot(answer: bytes) -> ParticipantsSnapshot:
-    start, _, held = answer.decode(errors="replace").partition(" ")
+def _snapshot(reply: bytes) -> ParticipantsSnapshot:
+    """Parse a snapshot that a script has returned."""
+    flag_and_time, _, lock_value = reply.decode(errors="replace").partition(" ")
     return ParticipantsSnapshot(
-        held[: len(SHARED_OWNER)], held[len(SHARED_OWNER) :], int(start[1:]), start[0] == "1"
+        lock_value[: len(SHARED_OWNER)],
+        lock_value[len(SHARED_OWNER) :],
+        int(flag_and_time[1:]),
+        flag_and_time[0] == "1",
     )
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
-    answer = on_node(
-        connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values)
-    )
+    """
+    Run a script with a lock's three keys, and return its reply. Each reply gives the running operation more
+    time.
+    """
+    reply = on_node(connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values))
     connection.zkcoord_on_answer()
-    return answer
+    return reply
 
 
 @lru_cache(maxsize=1024)
 def _keys(lock: str, last_token: str) -> bytes:
+    """Return a lock's three keys in Redis's protocol."""
     return _pack(lock, last_token, lock.replace("zkcoord:", "zkcoord:members:", 1))

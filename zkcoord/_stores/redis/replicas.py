@@ -1,5 +1,5 @@
 """
-Tells which servers let scripts write although replicas are missing for ``min-replicas-to-write``.
+Detects the servers that let scripts write although replicas are missing for ``min-replicas-to-write``.
 
 Such a master would go on granting and renewing locks while it is cut off, and a new master gives them to others. It
 does refuse a plain write, so one precedes each script that grants or renews.
@@ -12,6 +12,6 @@ IGNORE_MIN_REPLICAS = {f"6.0.{patch}" for patch in range(17)} | {f"6.2.{patch}" 
 
 
 def needs_probe(info: bytes) -> bool:
-    """Return whether an answer to INFO shows such a version, and a field that exists only with the setting."""
+    """Return whether a reply to INFO shows such a version, and a field that exists only with the setting."""
     version = re.search(rb"redis_version:(\S+)", info)
     return b"min_slaves_good_slaves:" in info and bool(version and version[1].decode() in IGNORE_MIN_REPLICAS)

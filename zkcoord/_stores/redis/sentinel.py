@@ -1,11 +1,16 @@
 """
-Reads the URL of a Redis master that Sentinel watches. redis-py has no such URL, so other libraries invented three::
+Parses the URL of a Redis master that Sentinel watches, and explains why the sentinels name no master.
+
+redis-py has no such URL, so other libraries invented three::
 
     redis+sentinel://:password@s1:26379,s2:26379/mymaster/0          Prefect, Redis-Sentinel-Url
     redis-sentinel://:password@s1:26379,s2:26379/0#mymaster          Lettuce
-    sentinel://:password@s1:26379/0;sentinel://:password@s2:26379/0  Celery, which has the name in another setting
+    sentinel://:password@s1:26379/0;sentinel://:password@s2:26379/0  Celery, which has the name in another
+    setting
 
-In each, the password is the master's. Options that begin with ``sentinel_`` are for the sentinels.
+In each, the password is the master's. Options that begin with ``sentinel_`` are for the sentinels. This
+module takes *clean* URLs, in which `urls.clean` has changed the scheme to ``redis+sentinel`` or
+``rediss+sentinel``.
 """
 
 import re
@@ -21,16 +26,24 @@ _PORT = 26379
 #: The options that name the master.
 _NAMES = ("master_name", "service_name", "sentinelMasterId")
 
+#: Its groups are the scheme, login, hosts, path, query and fragment.
 _URL = re.compile(r"(\w+)\+sentinel://(?:([^/?#]*)@)?([^/?#]*)([^?#]*)(?:\?([^#]*))?(?:#(.*))?")
+#: Its groups are an IPv6 address, any other host, and the port.
 _HOST = re.compile(r"(?:\[([\da-fA-F:.]+)\]|([\w.-]+))(?::(\d{1,5}))?")
 
+#: The example that error messages show.
 _FORM = "redis+sentinel://host1:26379,host2:26379/mymaster/0"
 
 
 class SentinelUrl(NamedTuple):
     """
+    The parts of a URL of Sentinel.
+
     Attributes:
-        of_master, of_sentinels: URLs for redis-py with the settings of each. Their host means nothing.
+        sentinels: the host and port of each sentinel.
+        master: the name by which the sentinels know the master.
+        master_url: a URL for redis-py with the settings for the master. Its host means nothing.
+        sentinels_url: such a URL with the settings for the sentinels.
     """
 
     sentinels: list[tuple[str, int]]
@@ -40,23 +53,32 @@ class SentinelUrl(NamedTuple):
 
 
 def is_sentinel(url: str) -> bool:
-    """Return whether a clean URL leads to Sentinel."""
+    """Return whether a clean URL is one of Sentinel."""
     return url.partition("://")[0].endswith("+sentinel")
 
 
 def parse_sentinel_url(url: str) -> SentinelUrl:
-    """Read a clean URL. No error shows a part of it, which may be a password."""
+    """
+    Parse a clean URL of Sentinel, in any of the three forms.
+
+    Raises `ConfigError` if it is invalid. No error shows a part of the URL, which may be a password.
+    """
     scheme = url.partition("+")[0]
     sentinels = list[tuple[str, int]]()
     options = dict[str, str]()
     logins = set[str]()
     names = set[str]()
     databases = set[str]()
+    # Celery's form has a whole URL for each sentinel.
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
-        found = _URL.fullmatch(part)
-        if found is None or "@" in found[4] + (found[6] or "") + re.sub("=[^&]*", "", found[5] or ""):
+        url_match = _URL.fullmatch(part)
+        # An @ in the path, the fragment or an option's name suggests a password with characters that are not
+        # escaped.
+        if url_match is None or "@" in url_match[4] + (url_match[6] or "") + re.sub(
+            "=[^&]*", "", url_match[5] or ""
+        ):
             raise ConfigError(f"client is not a URL of Sentinel such as {_FORM}: {ESCAPE_HINT}")
-        _, login, hosts, path, query, fragment = found.groups("")
+        _, login, hosts, path, query, fragment = url_match.groups("")
         sentinels += map(_address, hosts.split(","))
         options.update(parse_qsl(query))
         words = [unquote(word) for word in path.split("/") if word]
@@ -76,19 +98,19 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         raise ConfigError(
             f"the URLs of the sentinels have different passwords or databases: write one, as {_FORM}"
         )
-    own = {
+    sentinel_options = {
         name.removeprefix("sentinel_"): options.pop(name)
         for name in [*options]
         if name.startswith("sentinel_")
     }
-    shared = {name: value for name, value in options.items() if name.startswith("ssl")}
+    tls_options = {name: value for name, value in options.items() if name.startswith("ssl")}
     # Lettuce has the password alone.
-    login = "".join(f"{one}@" if ":" in one else f":{one}@" for one in logins)
+    login = "".join(f"{credentials}@" if ":" in credentials else f":{credentials}@" for credentials in logins)
     return SentinelUrl(
         sentinels,
         names.pop(),
         f"{scheme}://{login}localhost/{''.join(databases)}?{urlencode(options)}",
-        f"{scheme}://localhost?{urlencode(shared | own)}",
+        f"{scheme}://localhost?{urlencode(tls_options | sentinel_options)}",
     )
 
 
@@ -96,36 +118,40 @@ def no_master_error(pool: Any) -> Exception:
     """
     Ask each sentinel of redis-py's pool why it has named no master, and return the error to raise.
 
-    redis-py's own is a page long, and the same for a wrong password as for a failover.
+    That is `ConfigError` if the sentinels reject the login, and otherwise redis-py's `ConnectionError`.
+    redis-py's own error is a page long, and the same for a wrong password as for a failover.
     """
     import redis
 
-    answers = list[str]()
+    explanations = list[str]()
     errors = list[Exception]()
-    for one in [*pool.sentinel_manager.sentinels]:
-        options = one.connection_pool.connection_kwargs
+    for sentinel in [*pool.sentinel_manager.sentinels]:
+        options = sentinel.connection_pool.connection_kwargs
         try:
-            known = one.sentinel_masters()
+            masters = sentinel.sentinel_masters()
         except redis.RedisError as error:
             errors.append(error)
-            answer = str(error)
+            explanation = str(error)
         else:
-            watched = ", ".join(known) or "nothing"
-            answer = "finds it down" if pool.service_name in known else f"watches only {watched}"
-        answers.append(f"{options.get('host')}:{options.get('port')}: {answer}")
-    if len(errors) == len(answers) and any(isinstance(one, redis.AuthenticationError) for one in errors):
+            watched = ", ".join(masters) or "nothing"
+            explanation = "finds it down" if pool.service_name in masters else f"watches only {watched}"
+        explanations.append(f"{options.get('host')}:{options.get('port')}: {explanation}")
+    if len(errors) == len(explanations) and any(
+        isinstance(failure, redis.AuthenticationError) for failure in errors
+    ):
         return ConfigError(
             "the sentinels reject this client. Their login is not the master's: give it as sentinel_password= and"
             " sentinel_username= in the URL, or as sentinel_kwargs= of redis-py's Sentinel"
         )
     outage: Exception = redis.ConnectionError(
-        f"no sentinel names the master {pool.service_name!r} ({'; '.join(answers)})"
+        f"no sentinel names the master {pool.service_name!r} ({'; '.join(explanations)})"
     )
     return outage
 
 
 def _address(text: str) -> tuple[str, int]:
-    found = _HOST.fullmatch(text)
-    if found is None or not 0 < int(found[3] or _PORT) < 65536:
+    """Parse a sentinel's host and optional port. Raises `ConfigError` if they are invalid."""
+    host_match = _HOST.fullmatch(text)
+    if host_match is None or not 0 < int(host_match[3] or _PORT) < 65536:
         raise ConfigError(f"the host or port of a sentinel is invalid: write {_FORM}; {ESCAPE_HINT}")
-    return found[1] or found[2], int(found[3] or _PORT)
+    return host_match[1] or host_match[2], int(host_match[3] or _PORT)

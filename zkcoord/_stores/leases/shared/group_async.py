@@ -1,4 +1,10 @@
-"""The `AsyncGroupStore` of Redis and SQL. `roll` and `presence` say how it works."""
+"""
+`AsyncLeaseGroup`: the requests that a group needs on Redis and SQL. It implements `AsyncGroupStore`.
+
+A *group* is a list of live processes, its *members*, each with an id and a text of data. Here, each member is
+a reader of the read/write lock at the group's path. `group_reader` lists the members, and `group_member`
+keeps one listed. A member's *token* is a number that it gets when it joins; a later member has a larger one.
+"""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -13,7 +19,14 @@ from zkcoord.errors import ConfigError
 
 
 class AsyncLeaseGroup:
-    """One member, and the group around it."""
+    """
+    A group, as one of its members uses it.
+
+    Attributes:
+        request_timeout_s: the timeout of a request.
+        release_timeout_s: the longest wait for the member to leave at the end of a ``with`` block.
+        persistent_entry: keeps this member listed, in the background.
+    """
 
     request_timeout_s = AsyncLeaseStore.request_timeout_s
     release_timeout_s = 2.0  # as for the release of a lock
@@ -24,6 +37,7 @@ class AsyncLeaseGroup:
         self.persistent_entry = LeaseGroupMember(server, record, id)
 
     def encode(self, data: str) -> bytes:
+        """Return a member's data as bytes for `persistent_entry`. Raises `ConfigError` if it is too long."""
         if len(data) > MAX_DATA_LENGTH:
             raise ConfigError(
                 f"on Redis and SQL, data has at most {MAX_DATA_LENGTH} characters, not {len(data)}"
@@ -31,6 +45,12 @@ class AsyncLeaseGroup:
         return data.encode("utf-8", "surrogatepass")
 
     async def members(self, deadline: Deadline) -> dict[str, tuple[str, int, int]]:
+        """
+        Return (data, session, token) for each member, by id. The session is always 0, since only ZooKeeper
+        has any.
+
+        Raises `QueueConflictError` if a lock or another recipe uses the path.
+        """
         server = self._server
         path = self._record.path
         members = (
@@ -42,14 +62,20 @@ class AsyncLeaseGroup:
             await AsyncLeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(
                 self._record, deadline, own=path
             )
-        return {id: (one.data, 0, one.token) for id, one in members.items()}
+        return {id: (member.data, 0, member.token) for id, member in members.items()}
 
     def poll_members(self) -> _AsyncGroupPolls:
+        """Return an iterable that polls the store, and yields the members by id until it is closed."""
         return _AsyncGroupPolls(self._server, self._record.path)
 
 
 class _AsyncGroupPolls(AsyncPolledChanges):
-    """Yields the members at each poll, also if they are the same: that ends the watch's `problem`."""
+    """
+    Polls a group, and yields its members by id.
+
+    It also yields if nothing has changed, since that clears the `problem` that the watch reports after a
+    failed poll.
+    """
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
@@ -58,7 +84,7 @@ class _AsyncGroupPolls(AsyncPolledChanges):
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         async for _ in super().__aiter__():
-            called = await run_with_retries_async(
+            snapshot = await run_with_retries_async(
                 self._server, self._roll.read, AsyncLeaseStore.request_timeout_s
             )
-            yield called.checked().members
+            yield snapshot.checked().members

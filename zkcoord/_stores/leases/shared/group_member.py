@@ -1,9 +1,14 @@
 """
-`LeaseGroupMember`: the `PersistentEntry` of a group's member on Redis and SQL; `roll` has the stored form.
+`LeaseGroupMember`: keeps one process listed as a member of a group on Redis or SQL.
 
-1. To join, it waits until no member has the id, and adds a reader.
-2. It has joined once the roll shows that reader, and no older one that is or may be of this id. Else it begins again.
-3. For new data, it adds a reader with the same token, and then removes the old one.
+A member has an id and a text of data. It is stored as a *reader*: a grant of the read side of the read/write
+lock at the group's path. The reader's lease expires unless it is renewed, so a dead member disappears. Each
+reader has a *token*, a number that is larger for later readers. `group_reader` has the stored form.
+
+1. To join, the member waits until no other member has its id, and adds a reader.
+2. It has joined once the store lists that reader, and no older reader that has or may have this id. Otherwise
+   it begins again.
+3. To change its data, it adds a reader that names its first token, and then removes the old reader.
 4. If its lease is lost, or step 3 finds the old reader gone, it joins again, with a new token.
 """
 
@@ -36,12 +41,18 @@ from zkcoord.errors import (
 
 log = logging.getLogger("zkcoord.recipes.group")
 
-#: Seconds between two looks while a write of this or another member is on its way.
+#: Seconds between two reads of the group while a write of this or another member is in progress.
 _SOON_S = 0.05
 
 
 class LeaseGroupMember(PersistentEntry):
-    """Its data is the member's text in UTF-8, with surrogates. `record` stands for the group, and is never written."""
+    """
+    One member of a group. The base class runs `_maintain` in a background task, and replaces that task
+    whenever the caller joins, changes the data or leaves.
+
+    The entry's data is the member's text in UTF-8, with surrogates. `record` only has the group's path and
+    serves to detect other recipes there; no record is written.
+    """
 
     def __init__(self, server: LeaseServer, record: RecordFormat, id: str) -> None:
         super().__init__(record.path)
@@ -49,15 +60,25 @@ class LeaseGroupMember(PersistentEntry):
         self._record = record
         self._id = id
         self._roll = GroupReader(server, record.path)
-        self._reader: AsyncGrant | None = None
-        self._token = 0  # of the last reader that has tried to join
+        self._reader: AsyncGrant | None = None  # the grant that lists this member
+        # The member's token: that of the last reader that has tried to join. 0 if there is none.
+        self._token = 0
         self._has_joined = False  # whether `_reader` has passed step 2
-        self._change: asyncio.Task[Exception | None] | None = None
+        self._change: asyncio.Task[Exception | None] | None = None  # the newest run of `_replace`
 
     def _timeout_error(self) -> ZkCoordError:
+        """Return the error for a caller whose timeout has passed."""
         return no_reply_error(self._server.hosts)
 
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
+        """
+        Keep the member listed with `data`, and join again after each loss. If `data` is None, leave the
+        group.
+
+        `done` gets the first result: True after a join; after leaving, whether it had been a member; or an
+        error. The attempts continue after an error, and end when the client is closed or the process exits.
+        """
+        # The readers are no locks of the user's, so observers do not report them.
         unreported_path.set(self.path)
         retries = RetryPolicy(log, "group", self.path)
         was_member = self._has_joined
@@ -83,7 +104,12 @@ class LeaseGroupMember(PersistentEntry):
         return set_result_once(done, data is not None and AcquireCancelledError(self.path, "closed"))
 
     def _note(self, error: Exception, done: asyncio.Future[bool], retries: RetryPolicy) -> None:
-        """Give an error to the caller, or log it if there is none. The caller waits for an outage to end, or an id."""
+        """
+        Pass the error of an attempt to the waiting caller, or log it if the caller already has its result.
+
+        An outage is neither passed on nor logged, and an id that is in use is not passed on: the caller
+        continues to wait for them to end.
+        """
         if isinstance(error, AcquireTimeoutError):  # a reader waits only for the server, or for a writer
             error = self._timeout_error()
         self._refused = error
@@ -95,7 +121,12 @@ class LeaseGroupMember(PersistentEntry):
             set_result_once(done, error)
 
     async def _enter(self, text: str) -> AsyncGrant:
-        """Be listed with this data."""
+        """
+        Join the group with `text` as the data, or change the data if this is a member already. Return the
+        reader.
+
+        Raises `AlreadyHeldError` if another member has the id.
+        """
         await self._settle()
         if self._reader and self._has_joined and self._reader.remaining():
             await self._set_reader(text, self._token)
@@ -115,43 +146,66 @@ class LeaseGroupMember(PersistentEntry):
         raise AlreadyHeldError(self.path, f"another member has the id {self._id!r:.80}")
 
     async def _is_first(self, reader: AsyncGrant) -> bool:
+        """
+        Return whether a new reader is the oldest with this id. If two members join with one id, the oldest
+        wins.
+
+        Polls until the store lists the id, and all older readers have written their ids. Raises the timeout
+        error if the reader is lost before that.
+        """
         while reader.remaining():
-            called = await self._call()
-            first = called.members.get(self._id)
-            if first and first.token <= reader.token < called.first_unnamed_token:
-                return first.token == reader.token
+            snapshot = await self._call()
+            oldest = snapshot.members.get(self._id)
+            if oldest and oldest.token <= reader.token < snapshot.first_unnamed_token:
+                return oldest.token == reader.token
             await asyncio.sleep(_SOON_S)
         raise self._timeout_error()
 
     async def _leave(self) -> None:
-        """Return once it is no longer listed: a release that gets no answer goes on in the background."""
+        """
+        Release the reader, and wait until the member is no longer listed.
+
+        The wait is needed because a release that gets no reply continues in the background.
+        """
         await self._set_reader(None)
         with suppress(QueueConflictError):
             while (
                 self._token
-                and (first := (await self._call()).members.get(self._id))
-                and first.token == self._token
+                and (listed := (await self._call()).members.get(self._id))
+                and listed.token == self._token
             ):
                 await asyncio.sleep(_SOON_S)
         self._token = 0
 
     async def _call(self) -> GroupSnapshot:
+        """Read the group's members. Raises `QueueConflictError` if the path has another use."""
         return (await run_with_retries_async(self._server, self._roll.read, DEFAULT_TIMEOUT_S)).checked()
 
     async def _set_reader(self, text: str | None, token: int = 0) -> None:
-        """Replace the reader; None = by none. A newer wish waits for that, so that no reader is left behind."""
+        """
+        Replace the reader by a new one with `text` as its data; if `text` is None, only release the old
+        reader.
+
+        `token` is the member's token, or 0 to join anew. The change continues if this task is cancelled, and
+        the next change waits for it, so that no reader is left behind.
+        """
         await self._settle()
         self._change = asyncio.create_task(self._replace(text, token))
         if error := await asyncio.shield(self._change):
             raise error
 
     async def _settle(self) -> None:
+        """Wait for the running change of the reader, if there is one."""
         if self._change is not None and not self._change.done():
             await asyncio.wait([self._change])
 
     async def _replace(self, text: str | None, token: int) -> Exception | None:
-        """Return the error, since its caller may have been cancelled."""
-        earlier = self._reader
+        """
+        Acquire a new reader unless `text` is None, and then release the old reader.
+
+        An error is returned instead of raised, since the task that waits for it may have been cancelled.
+        """
+        old_reader = self._reader
         try:
             if text is None:
                 self._reader = None
@@ -162,8 +216,9 @@ class LeaseGroupMember(PersistentEntry):
                 )
                 self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)
                 self._token = token or self._reader.token
-            if earlier is not None and not await earlier.release():
-                # Its lease has expired or was broken, so another member may have taken the id in between.
+            if old_reader is not None and not await old_reader.release():
+                # The old reader's lease has expired or was broken, so another member may have got the id in
+                # between.
                 self._has_joined = False
         except ZkCoordError as error:
             return error

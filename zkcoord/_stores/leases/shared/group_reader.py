@@ -1,11 +1,17 @@
 """
-`GroupReader`: the members of a group on Redis and SQL, which are the readers of the read/write lock at its path.
+`GroupReader`: lists the members of a group on Redis or SQL.
 
-A reader's ``owner`` names the member, and its ``label`` is the member's data. Neither ever changes: a member with new
-data adds a reader, and then removes the old one. So a poll reads only the roster, and each description once.
+A *member* is a process that has joined the group, with an id and a text of data. It is stored as a *reader*:
+a holder of the read side of the read/write lock at the group's path. The store has one list of that lock's
+holders and waiters, and apart from it a *description* of each, with the fields ``owner`` and ``label``.
 
-A member's token is that of its first reader, and later ones name it in their ``owner``. Of two members with one id,
-the one with the smaller token counts.
+A reader's ``owner`` names the member, and its ``label`` is the member's data. Neither ever changes: a member
+with new data adds a reader, and then removes the old one. So a poll reads the list each time, but each
+description only once.
+
+Each reader gets a *token*, which is larger for later readers. A member's token is that of its first reader,
+and its later readers name that token in their ``owner``. Of two members with one id, the one with the smaller
+token counts.
 """
 
 import math
@@ -22,14 +28,18 @@ from zkcoord._stores.leases.server import LeaseServer
 from zkcoord._stores.leases.shared.participants import Participant, Participants
 from zkcoord.errors import QueueConflictError, ZkCoordError
 
-#: Most characters of a member's data. Each renewal writes them, with up to 12 bytes each; MySQL's column has 65,535.
+#: The maximum number of characters in a member's data. Each renewal writes them, with up to 12 bytes for
+#: each, and MySQL's column has 65,535 bytes.
 MAX_DATA_LENGTH = 4_096
 
+#: The rule that a reader follows in the lock's queue.
 _RULE = READ["curator"]
 
 
 class ListedMember(NamedTuple):
-    """A member. `token` is that of its first reader, and `change_token` that of its newest."""
+    """
+    A member of a group. `token` is that of its first reader, and `change_token` that of its newest reader.
+    """
 
     data: str
     token: int
@@ -41,9 +51,11 @@ class GroupSnapshot(NamedTuple):
     A group at one moment.
 
     Attributes:
-        members: by id.
-        unnamed_from: the smallest token of a reader that has not said yet who it is: SQL writes that afterwards.
-        conflict: set if the path has another use. Not raised, since the pool would take it for an outage.
+        members: the members by id.
+        first_unnamed_token: the smallest token of a reader that has no description yet, so that its id is
+            unknown. On SQL, the description is written after the entry in the list.
+        conflict: the error if the path has another use. `GroupReader.read` does not raise it, since the
+            connection pool would take it for an outage.
     """
 
     members: dict[str, ListedMember]
@@ -51,74 +63,92 @@ class GroupSnapshot(NamedTuple):
     conflict: ZkCoordError | None = None
 
     def checked(self) -> GroupSnapshot:
-        """Return this, or raise its `conflict`."""
+        """Return this snapshot, or raise its `conflict`."""
         if self.conflict is not None:
             raise self.conflict
         return self
 
 
 def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
-    """Return the lock that lists a member. `token` is 0 for one that joins."""
+    """
+    Describe the read lock whose grant lists a member. `token` is the member's token, or 0 if it is joining.
+    """
     spec = common_spec(path, _RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
     spec.label = data or None  # may be longer than a user's label
     return spec
 
 
 class GroupReader:
-    """Reads one group, again and again."""
+    """Reads one group's members, and caches their descriptions for the next read."""
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         self._server = server
         self._path = path
-        self._known: dict[
-            str, tuple[str, str]
-        ] = {}  # owner and label of each reader, by its id in the roster
-        _ = server.current_renewer().participant_backend  # imports them in the caller's thread
+        # The owner and label of each reader, by its id in the lock's list.
+        self._known: dict[str, tuple[str, str]] = {}
+        # Import the backend's modules now, in the caller's thread.
+        _ = server.current_renewer().participant_backend
 
     def read(self, connection: object) -> GroupSnapshot:
-        """Return the members, none of which is missed because it changes its data meanwhile."""
-        rosters = self._server.current_renewer().participant_backend
-        known = dict(self._known)
+        """Return the group's members. A member that changes its data during the read is not missed."""
+        backend = self._server.current_renewer().participant_backend
+        descriptions = dict(self._known)
         try:
-            readers = self._readers(rosters, connection)
-            while missing := self._describe(rosters, connection, readers, known):
-                later = self._readers(rosters, connection)
-                # If they are still there, they are new, and so are not the only readers of earlier members.
-                if missing <= later.keys():
+            readers = self._readers(backend, connection)
+            while undescribed := self._describe(backend, connection, readers, descriptions):
+                current_readers = self._readers(backend, connection)
+                # If the readers without a description are still there, they are new. So none of them is the
+                # only reader of a member that has joined earlier.
+                if undescribed <= current_readers.keys():
                     break
-                readers = later  # one has gone, and its member may have a new one
+                # A reader has gone, and its member may have a new one.
+                readers = current_readers
         except QueueConflictError as conflict:
             return GroupSnapshot({}, conflict=conflict)
-        known = {name: known[name] for name in readers.keys() - missing}
-        self._known = known
-        found = []
-        for name, (owner, label) in known.items():
-            if not (named := GROUP_OWNER_PATTERN.fullmatch(owner)):
+        descriptions = {reader_id: descriptions[reader_id] for reader_id in readers.keys() - undescribed}
+        self._known = descriptions
+        members = []
+        for reader_id, (owner, label) in descriptions.items():
+            if not (owner_match := GROUP_OWNER_PATTERN.fullmatch(owner)):
                 return GroupSnapshot({}, conflict=wrong_kind_error(self._path, READ_WRITE))
-            token = int(readers[name].token)
-            found.append((named["id"], ListedMember(label, int(named["token"]) or token, token)))
-        found.sort(key=lambda one: (-one[1].token, one[1].change_token))  # the last of each id counts
+            token = int(readers[reader_id].token)
+            members.append(
+                (owner_match["id"], ListedMember(label, int(owner_match["token"]) or token, token))
+            )
+        # In the dict, the last pair with an id wins: the oldest member with that id, and its newest reader.
+        members.sort(key=lambda pair: (-pair[1].token, pair[1].change_token))
         return GroupSnapshot(
-            dict(found), min((int(readers[name].token) for name in missing), default=math.inf)
+            dict(members), min((int(readers[reader_id].token) for reader_id in undescribed), default=math.inf)
         )
 
-    def _readers(self, rosters: ParticipantBackend, connection: object) -> dict[str, Participant]:
-        roster = Participants(self._path, rosters.read(connection, self._path))
-        if error := roster.conflict_error(_RULE):
+    def _readers(self, backend: ParticipantBackend, connection: object) -> dict[str, Participant]:
+        """
+        Return the readers by id, without expired and broken ones. Raises if another kind of lock uses the
+        path.
+        """
+        participants = Participants(self._path, backend.read(connection, self._path))
+        if error := participants.conflict_error(_RULE):
             raise error
-        return {one.owner: one for one in roster.members if roster.remaining_s(one) > 0 and not one.is_broken}
+        return {
+            reader.owner: reader
+            for reader in participants.members
+            if participants.remaining_s(reader) > 0 and not reader.is_broken
+        }
 
     def _describe(
         self,
-        rosters: ParticipantBackend,
+        backend: ParticipantBackend,
         connection: object,
         readers: dict[str, Participant],
-        known: dict[str, tuple[str, str]],
+        descriptions: dict[str, tuple[str, str]],
     ) -> set[str]:
-        """Add the new readers to `known`; return those that have no description."""
-        if new := [name for name in readers if name not in known]:
-            for name, data in rosters.descriptions(connection, self._path, new).items():
+        """
+        Read the descriptions that `descriptions` lacks, and add them. Return the ids of readers that have
+        none.
+        """
+        if new_ids := [reader_id for reader_id in readers if reader_id not in descriptions]:
+            for reader_id, data in backend.descriptions(connection, self._path, new_ids).items():
                 if data:  # on Redis, a missing one is empty
                     fields = identity.decode(data)
-                    known[name] = str(fields.get("owner")), str(fields.get("label") or "")
-        return readers.keys() - known.keys()
+                    descriptions[reader_id] = str(fields.get("owner")), str(fields.get("label") or "")
+        return readers.keys() - descriptions.keys()

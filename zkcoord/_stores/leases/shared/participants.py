@@ -1,11 +1,20 @@
 """
-`Participants`: the holders and waiters of a semaphore or read/write lock, and who of them may hold it. No I/O.
+`Participants`: parses the holders and waiters of a semaphore or read/write lock, and decides who may hold it.
+No I/O.
+
+Redis and SQL store them as one text, the *participant list*, in one of these forms:
 
     {"v":1,"label":"semaphore","permits":3,"kept":false,"members":"ENTRY;ENTRY;"}
     {"v":1,"label":"read/write lock","members":"ENTRY;ENTRY;"}
 
-It is JSON with a label, so that clients that take it for the holder of a plain lock show what it is. An entry has the
-fields of `Participant`, with spaces between them.
+The list is JSON with a label, so that clients that take it for the holder of a plain lock show what it is.
+Its *header* is all before the first entry. An entry has the fields of `Participant`, with spaces between
+them.
+
+A *member* is one holder or waiter, and its *owner* is its unique id. Its `Rule` says whom it waits for: the
+rule's *weight* is a number of permits, or 0 in a read/write lock; its *marker* names its kind, such as
+reader; and its *blockers* are the markers that it must wait for. A semaphore's *limit* is the number of
+permits that it has.
 """
 
 import json
@@ -27,107 +36,130 @@ from zkcoord._stores.leases.participant_backend import (
 )
 from zkcoord.errors import QueueConflictError, ZkCoordError
 
-#: The states of an entry. One that has joined may be a holder, too: a free permit takes only one request.
-#: The state of a holder that an operator has ended is `BROKEN` and the time in ms.
+#: The state of a new entry. Such a member may be a waiter or a holder, since a free permit takes only one
+#: request.
 JOINED = "j"
+#: The state of a member that is known to hold the lock.
 HOLDS = "h"
+#: The state of a holder that an operator has ended is this letter, followed by the time in ms.
 BROKEN = "b"
 
-#: A waiter that has expired keeps its place until its turn comes, since it may only be slow. But not longer than this.
+#: An expired waiter may only be slow, so it stays in the list while a live waiter is ahead of it. But it
+#: stays for at most this many µs.
 _FORGOTTEN_US = 60_000_000
 
-#: Most different weights in a `CapacityCondition`. In SQL, each one makes the statement longer.
+#: The maximum number of different weights in a `CapacityCondition`. In SQL, each weight makes the statement
+#: longer.
 _MOST_WEIGHTS = 16
 
+#: Parts of the header.
 _MEMBERS = '"members":"'
 _SEMAPHORE = '"v":1,"label":"semaphore",'
 _READ_WRITE = '"v":1,"label":"read/write lock",'
+#: The rules of a reader and a writer, by their demand.
 _SIDES = {"r": READ["curator"], "w": WRITE["curator"]}
 
 
 class Participant(NamedTuple):
-    """A member."""
+    """One member's entry in the participant list."""
 
-    owner: str
-    demand: str  # "r", "w", or a number of permits
-    state: str
-    serial: int  # counts its owner's writes, so that the owner recognises the last one
-    token: int | str  # `TOKEN_PLACEHOLDER` before it is written
-    expires_at_us: (
-        int | str
-    )  # when it expires, by the store's clock in µs; `EXPIRY_PLACEHOLDER` before it is written
+    owner: str  # the member's id
+    demand: str  # "r" to read, "w" to write, or a number of permits
+    state: str  # `JOINED`, `HOLDS`, or `BROKEN` with a time
+    serial: int  # counts the member's writes, so that it recognises its last write
+    # The fencing token. In an entry that is about to be written, `TOKEN_PLACEHOLDER` has the store fill in a
+    # new one.
+    token: int | str
+    # The expiry by the store's clock. In an entry that is about to be written, it may be
+    # `EXPIRY_PLACEHOLDER`.
+    expires_at_us: int | str
 
     @property
     def text(self) -> str:
+        """The entry as it is stored."""
         return f"{self.owner} {self.demand} {self.state} {self.serial} {self.token} {self.expires_at_us};"
 
     @property
     def is_broken(self) -> bool:
+        """Whether an operator has ended this member's hold."""
         return self.state.startswith(BROKEN)
 
     @property
     def kind(self) -> str:
-        """As `Member.kind`."""
+        """The kind of member that listings show: "read", "write" or "permit"."""
         return {"r": "read", "w": "write"}.get(self.demand, "permit")
 
 
 @lru_cache(maxsize=256)
 def rule_of(want: str) -> Rule:
-    """Return the rule of a member, which is that of the same member on ZooKeeper."""
+    """Return the rule for a `Participant.demand`. The same member would follow that rule on ZooKeeper."""
     return _SIDES.get(want) or semaphore_rule(int(want), None)
 
 
 def demand_of(rule: Rule) -> str:
-    """Undo `rule_of`."""
+    """Return the `Participant.demand` of a member with this rule: a number of permits, "w" or "r"."""
     return str(rule.weight) if rule.weight else "w" if rule.marker in rule.blockers else "r"
 
 
 def join_pattern_of(rule: Rule) -> str:
-    """Return a string that occurs only in those rosters that a member may join."""
+    """
+    Return a string that occurs only in the lists that a member with this rule may join: same kind, same
+    limit.
+    """
     if not rule.weight:
         return _READ_WRITE
     return _SEMAPHORE if rule.limit is None else f'{_SEMAPHORE}"permits":{rule.limit},'
 
 
 def header_of(rule: Rule, *, is_kept: bool = False) -> str:
-    """Return how a new roster begins; empty for a semaphore whose limit is unknown."""
+    """
+    Return the header of a new list; empty for a semaphore whose limit is unknown, which cannot begin a list.
+
+    With `is_kept`, the limit stays in the store when the last member has left.
+    """
     if not rule.weight:
         return f"{{{_READ_WRITE}{_MEMBERS}"
     return "" if rule.limit is None else f"{{{_SEMAPHORE}{limit_text(rule.limit, is_kept)}{_MEMBERS}"
 
 
 def limit_text(limit: int, is_kept: bool) -> str:
-    """Return the part of a roster that `resize` replaces."""
+    """
+    Return the part of a header that has the limit, and says whether it outlasts the members. `resize`
+    replaces it.
+    """
     return f'"permits":{limit},"kept":{"true" if is_kept else "false"},'
 
 
 def granted_participants(members: Iterable[Participant], limit: int | None) -> Iterator[Participant]:
     """
-    Yield the members that may hold the lock, as `zookeeper.rules.queue` decides it.
+    Yield the members that may hold the lock. `limit` is None for a read/write lock.
 
-    A member of a semaphore must fit into the limit with all that are ahead. Any other one must have no blocker ahead.
-    Members count whether they hold or wait, so nobody is overtaken; and until they are removed, even if expired.
+    A member of a semaphore must fit into the limit with all members ahead. Any other member must have no
+    blocker ahead. Members count whether they hold or wait, so nobody is overtaken. They count until they are
+    removed, even if they have expired. `zookeeper.rules.queue` decides in the same way.
     """
-    taken = 0
-    ahead = set[str]()
-    for one in members:
-        rule = rule_of(one.demand)
-        taken += rule.weight
-        if not (taken <= limit if limit else ahead.isdisjoint(rule.blockers)):
+    permits_so_far = 0
+    markers_ahead = set[str]()
+    for member in members:
+        rule = rule_of(member.demand)
+        permits_so_far += rule.weight
+        if not (permits_so_far <= limit if limit else markers_ahead.isdisjoint(rule.blockers)):
             return
-        yield one
-        ahead.add(rule.marker)
+        yield member
+        markers_ahead.add(rule.marker)
 
 
 class Participants:
     """
-    A path as a step has found it.
+    What one request has found at a path: a participant list, another kind of lock, or nothing.
 
     Attributes:
-        is_ours: whether it has a roster that this release can read.
-        limit: None unless it is a semaphore.
-        is_kept: whether `resize` has set the limit, which then outlasts the last member.
-        members: oldest first.
+        snapshot: the store's reply. Its `owner` is `SHARED_OWNER` for a participant list, and empty for a
+            free path.
+        is_readable: whether the path has a participant list in a format that this release can read.
+        limit: the semaphore's limit; None if this is no semaphore.
+        has_persistent_limit: whether `resize` has set the limit, which then outlasts the last member.
+        members: the holders and waiters, oldest first.
     """
 
     is_readable = False
@@ -139,9 +171,9 @@ class Participants:
         self.snapshot = snapshot
         self.members: list[Participant] = []
         if snapshot.owner == SHARED_OWNER:
-            head, _, entries = snapshot.text.removesuffix(PARTICIPANTS_END).rpartition(_MEMBERS)
+            header, _, entries = snapshot.text.removesuffix(PARTICIPANTS_END).rpartition(_MEMBERS)
             try:
-                limit, is_kept = _read_head(head)
+                limit, is_kept = _read_head(header)
                 self.members = [*map(_read_entry, entries.split(";")[:-1])]
             except ValueError, KeyError:
                 return
@@ -150,59 +182,78 @@ class Participants:
             self.has_persistent_limit = is_kept
 
     def find(self, owner: str) -> Participant | None:
-        for one in self.members:
-            if one.owner == owner:
-                return one
+        """Return the member with this id; None if there is none."""
+        for member in self.members:
+            if member.owner == owner:
+                return member
         return None
 
     def remaining_s(self, one: Participant) -> float:
-        """Return the seconds until a member expires."""
+        """Return the seconds until a member expires; 0 or less if it has expired."""
         return (int(one.expires_at_us) - self.snapshot.now_us) / 1e6
 
     @property
     def is_unused(self) -> bool:
-        """Whether the roster should be deleted."""
+        """Whether this is a list without members or a persistent limit, which should be deleted."""
         return self.is_readable and not self.members and not self.has_persistent_limit
 
     def may_hold(self, one: Participant, beside: str = "") -> bool:
-        """Whether a member may hold the lock. `beside` is its owner's read member, which an upgrade ignores."""
+        """
+        Return whether a member of the list may hold the lock.
+
+        `beside` is the id of a member to ignore: in an upgrade, the caller's own reader.
+        """
         others = (other for other in self.members if other.owner != beside) if beside else self.members
         return one in granted_participants(others, self.limit)
 
     def would_grant(self, want: str, beside: str = "") -> bool:
-        """Whether a new member would be granted at once. `beside` is as for `may_hold`."""
+        """
+        Return whether a new member with this demand would be granted at once, ignoring the member with the id
+        `beside`.
+        """
         newcomer = Participant("", want, JOINED, 0, 0, 0)
         others = [member for member in self.members if member.owner != beside]
         return newcomer in granted_participants([*others, newcomer], self.limit)
 
     def holders(self) -> set[str]:
-        """Return the owners that hold the lock or may take it, also those above a limit that has shrunk."""
-        known = {one.owner for one in self.members if one.state != JOINED}
-        return known | {one.owner for one in granted_participants(self.members, self.limit)}
+        """
+        Return the ids of the members that hold the lock or may hold it, even above a limit that has shrunk.
+        """
+        marked_holders = {member.owner for member in self.members if member.state != JOINED}
+        return marked_holders | {member.owner for member in granted_participants(self.members, self.limit)}
 
     def free_permits(self, limit: int) -> int:
-        """Return how many permits no living member holds."""
+        """Return how many of `limit` permits are free, counting those of expired members as free."""
         holders = self.holders()
-        held = (one for one in self.members if one.owner in holders and self.remaining_s(one) > 0)
-        return max(0, limit - sum(int(one.demand) for one in held))
+        live_holders = (
+            member for member in self.members if member.owner in holders and self.remaining_s(member) > 0
+        )
+        return max(0, limit - sum(int(member.demand) for member in live_holders))
 
     def expired_members(self, but: str = "") -> list[Participant]:
-        """Return the members to remove: those that have expired, unless a living waiter is ahead of them."""
-        now = self.snapshot.now_us
-        if all(int(one.expires_at_us) > now for one in self.members):
+        """
+        Return the expired members that should be removed, except the member with the id `but`.
+
+        An expired member behind a waiter that stays is returned only after `_FORGOTTEN_US`.
+        """
+        now_us = self.snapshot.now_us
+        if all(int(member.expires_at_us) > now_us for member in self.members):
             return []
         holders = self.holders()
-        found = []
-        before = now
-        for one in self.members:
-            if int(one.expires_at_us) <= before and one.owner != but:
-                found.append(one)
-            elif one.owner not in holders:
-                before = now - _FORGOTTEN_US
-        return found
+        expired = []
+        cutoff_us = now_us
+        for member in self.members:
+            if int(member.expires_at_us) <= cutoff_us and member.owner != but:
+                expired.append(member)
+            elif member.owner not in holders:
+                cutoff_us = now_us - _FORGOTTEN_US
+        return expired
 
     def conflict_error(self, rule: Rule) -> ZkCoordError | None:
-        """Return the error if another kind of lock uses the path."""
+        """
+        Return the error if the path has another kind of lock than `rule` is for, or an unknown format; else
+        None.
+        """
         owner = self.snapshot.owner
         text = self.snapshot.text
         if owner == RESERVED_OWNER:
@@ -219,7 +270,12 @@ class Participants:
         return None
 
     def refusal_error(self, rule: Rule) -> ZkCoordError | None:
-        """Return the error if a member with this rule can never be granted here."""
+        """
+        Return the error if a member with this rule can never be granted here; else None.
+
+        The reason is another kind of lock, or a limit that is unknown, smaller than the weight, or not the
+        rule's.
+        """
         if (error := self.conflict_error(rule)) or not rule.weight:
             return error
         limit = self.limit or rule.limit
@@ -229,13 +285,21 @@ class Participants:
 
 def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade: bool) -> CapacityCondition:
     """
-    Return the condition under which a new member is granted at once. `seen` is the last roster, which had room.
+    Return the condition that a list must meet for a new member to be granted at once.
 
-    For a semaphore, the costs add up to the permits of all members. A member whose weight is not in `seen` costs the
-    whole limit, so the store refuses the join, and its answer shows that weight.
+    The store checks it for a non-blocking acquire, without parsing the list: it adds up a cost for each
+    occurrence of certain strings. ";" occurs once in each entry, and " w " in that of a writer. So a writer
+    accepts no entry, except its own reader in an upgrade, and a reader accepts no writer.
+
+    For a semaphore, the costs add up to the permits of all members: each entry costs the whole limit, and an
+    entry with a known weight gets the difference back. A member whose weight is not in `seen` costs the whole
+    limit, so the store refuses the join, and its reply shows that weight.
+
+    `seen` is the list from the last reply, in which the member would have been granted; None before the first
+    reply.
     """
     if not rule.weight:
-        room = CapacityCondition({";" if demand_of(rule) == "w" else " w ": 1}, int(is_upgrade))
+        condition = CapacityCondition({";" if demand_of(rule) == "w" else " w ": 1}, int(is_upgrade))
     else:
         limit = rule.limit or (seen and seen.limit) or 0
         weights = {rule.weight, *(int(member.demand) for member in (seen.members if seen else ()))}
@@ -244,23 +308,34 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
             for weight in sorted(weights)[:_MOST_WEIGHTS]
             for state in (JOINED, HOLDS, BROKEN)
         }
-        room = CapacityCondition({";": limit, **costs}, limit - rule.weight)
-    # The condition is too strict if there are more weights, or if the roster begins with a path that contains ";".
-    return ANY_CAPACITY if seen and seen.is_readable and not room.is_met_by(seen.snapshot.text) else room
+        condition = CapacityCondition({";": limit, **costs}, limit - rule.weight)
+    # The condition is too strict if there are more weights than it covers, or if the list begins with a path
+    # that contains ";". If even `seen` fails it, join without a condition.
+    return (
+        ANY_CAPACITY
+        if seen and seen.is_readable and not condition.is_met_by(seen.snapshot.text)
+        else condition
+    )
 
 
 @lru_cache(maxsize=256)
-def _read_head(head: str) -> tuple[int | None, bool]:
-    if _READ_WRITE in head:
+def _read_head(header: str) -> tuple[int | None, bool]:
+    """
+    Return a header's limit, or None for a read/write lock, and whether that limit is persistent.
+
+    Raises `ValueError` or `KeyError` if the format is unknown.
+    """
+    if _READ_WRITE in header:
         return None, False
-    if _SEMAPHORE not in head:
-        raise ValueError(head)
-    fields = json.loads(head + _MEMBERS + PARTICIPANTS_END)
+    if _SEMAPHORE not in header:
+        raise ValueError(header)
+    fields = json.loads(header + _MEMBERS + PARTICIPANTS_END)
     return int(fields["permits"]), bool(fields["kept"])
 
 
-@lru_cache(maxsize=2048)  # most entries are the same from one step to the next
+@lru_cache(maxsize=2048)  # most entries are the same from one reply to the next
 def _read_entry(text: str) -> Participant:
-    owner, want, state, serial, token, until = text.split(" ")
-    rule_of(want)
-    return Participant(owner, want, state, int(serial), int(token), int(until))
+    """Parse an entry without its ";". Raises `ValueError` if the format is unknown."""
+    owner, demand, state, serial, token, expires_at_us = text.split(" ")
+    rule_of(demand)  # raises for an unknown demand
+    return Participant(owner, demand, state, int(serial), int(token), int(expires_at_us))

@@ -1,4 +1,17 @@
-"""`Participation`: one member of a semaphore or read/write lock, from joining the queue to leaving it."""
+"""
+`Participation`: one member of a semaphore or read/write lock on Redis or SQL, from joining the queue to
+leaving it.
+
+A *member* is one holder or waiter. The store keeps all members of a path in one text, the *participant list*,
+oldest first. A member's *entry* there has its id (called ``owner``), its demand ("r", "w" or a number of
+permits), its state (`JOINED`, `HOLDS` or broken by an operator), a serial number, a fencing token and an
+expiry. A holder's entry lasts for a *lease*, and a waiter's only for a few seconds; both must be written
+again before they expire.
+
+The store only appends and replaces entries, and replies with the whole list. The client reads from that list
+whether it holds the lock. The *paired* member is the same caller's member on the other side of a read/write
+lock, during an upgrade or downgrade.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -27,62 +40,70 @@ from zkcoord._stores.leases.shared.participants import (
 from zkcoord._stores.leases.shared.stored_participants import StoredParticipants
 from zkcoord.errors import ZkCoordError
 
-#: A waiter extends its place after so many seconds. In between, it only reads.
+#: A waiter extends its entry after this many seconds. In between, it only reads the list.
 WAITER_REFRESH_S = 1.0
 
 #: Seconds until the next attempt while a transaction blocks the path.
 _SOON_S = 0.05
 
-#: Most requests in one `acquire` whose answers decide nothing. Usually there are none.
+#: The maximum number of replies that one `Participation.acquire` examines before it tells its caller to try
+#: again. Usually the first reply decides.
 _ROUNDS = 6
 
 
 @dataclass(unsafe_hash=True)
 class QueuedReply(BusyReply):
-    """The member has to wait. `owner` is the oldest holder."""
+    """The reply to an acquire whose member has to wait. `owner` is the oldest holder."""
 
-    holders: tuple[str, ...] = ()  # all that are ahead
-    limit: int | None = None  # of a semaphore
+    holders: tuple[str, ...] = ()  # the ids of all holders ahead
+    limit: int | None = None  # the semaphore's limit; None for a read/write lock
 
 
 @dataclass(unsafe_hash=True)
 class RefusedReply(BusyReply):
-    """Waiting would not help. An answer, not an exception, since the connection is sound."""
+    """
+    The reply to an acquire if waiting would not help. It is no exception, since the connection is sound.
+    """
 
-    error: ZkCoordError | None = None  # None: the member with which this one is paired is gone
+    error: ZkCoordError | None = None  # None if the reason is that the paired member is gone
 
 
 class _SupersededError(Exception):
-    """Ends a `acquire` whose acquire has asked again or has ended."""
+    """Ends a call of `Participation.acquire` whose caller has made a newer call, or has given up."""
 
 
 def _always() -> bool:
+    """Return True: the `is_wanted` of a call that nothing supersedes."""
     return True
 
 
 class Participation:
     """
-    The `Holding` of one member.
+    Acquires, renews and releases one member. It implements `LeaseOperations`, but ignores their `name` and
+    `owner`.
 
-    Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write that
-    arrives late does nothing, and the member knows from which write its lease counts. A `acquire` that has timed out
-    may still run beside the next one, or after the grant. So it checks that it `is_wanted` between each read and the
-    write that rests on it: it can only replace an entry from before the next `acquire`.
+    Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write
+    that arrives late does nothing, and the member knows from which write its lease counts.
+
+    A call of `acquire` that has timed out may still run during the next call, or after the grant. So it
+    checks `is_wanted` between each read and the write that rests on that read. Thus it can only replace an
+    entry from before the next call.
 
     Attributes:
-        paired: the id of the same owner's member on the other side of a read/write lock; empty without one.
-        notified_with: the token with which another client has notified this member; 0 if none has.
-        wants_holder: whether a `QueuedReply` needs the holder's description, which takes a request.
+        paired_owner: the id of the paired member; empty if there is none.
+        notified_token: the token with which a release has notified this member; 0 if none has.
+        needs_holder_description: whether a `QueuedReply` needs the holder's description, which takes a
+            request.
     """
 
     paired_owner = ""
     notified_token = 0
     needs_holder_description = False
-    _seen: Participants | None = None
-    _token = 0  # of the grant
-    _data = ""
-    _written_at = float("-inf")
-    _holder = "", b""
+    _seen: Participants | None = None  # the list that this member has last seen
+    _token = 0  # the grant's fencing token
+    _data = ""  # this member's description, as listings show it
+    _written_at = float("-inf")  # when this member last wrote its entry in an acquire
+    _holder = "", b""  # the id and description of the holder that was last described
 
     def __init__(self, stored: StoredParticipants, rule: Rule, owner: str) -> None:
         self._stored = stored
@@ -102,6 +123,13 @@ class Participation:
         place: WaiterEntry = NEW_WAITER_ENTRY,
         is_wanted: Callable[[], bool] = _always,
     ) -> int | BusyReply:
+        """
+        Join the queue or stay in it. Return the fencing token if this member now holds the lock, else the
+        reason.
+
+        `data` is the member's description. Without `waits`, the acquire is non-blocking. With it, the store
+        keeps the waiter's entry for ``place.ttl_s``. `is_wanted` returns False once this call is superseded.
+        """
         self._data = data
         try:
             if self.paired_owner and self._want == "r":
@@ -109,104 +137,147 @@ class Participation:
             return self._take(connection, lease_s, place.ttl_s if waits else 0.0, is_wanted)
         except BlockedError as error:
             return BusyReply(_SOON_S, blocked_reason=error.reason)
-        except _SupersededError:  # Return an answer, because the pool would take an error for an outage.
+        # Return a reply, because the connection pool would take an error for an outage.
+        except _SupersededError:
             return BusyReply(_SOON_S)
 
     def _take(
-        self, connection: object, lease_s: float, keep_s: float, is_wanted: Callable[[], bool]
+        self, connection: object, lease_s: float, waiter_ttl_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
         """
-        Make one request, and then more until the roster shows this member as a holder or as a waiter.
+        Send requests until the list shows this member as a holder or as a waiter. Return its token, or why it
+        has none.
 
-        `keep_s` is how long a waiter's place lasts. It is 0 for a try, which joins only a roster that has room for it.
-        So a try that fails writes nothing, and keeps nobody else out.
+        `waiter_ttl_s` is how long a waiter's entry lasts. It is 0 for a non-blocking acquire, which joins
+        only a list in which it would be granted. So if that fails, it writes nothing, and keeps nobody else
+        out.
         """
-        is_try = not keep_s
-        notified_with, self.notified_token = self.notified_token, 0
-        me = self._seen and self._seen.find(self._owner)
+        is_non_blocking = not waiter_ttl_s
+        notified_token, self.notified_token = self.notified_token, 0
+        own_entry = self._seen and self._seen.find(self._owner)
         if not is_wanted():
             raise _SupersededError
-        leased = 0  # the serial number of a write in this call that has asked for a whole lease
-        if not me:
-            roster, leased = self._join(connection, lease_s, None, is_try=is_try)
-        elif notified_with == me.token and not me.is_broken:
+        # The serial number of the last write in this call that has requested a whole lease; 0 if there was
+        # none.
+        lease_serial = 0
+        if not own_entry:
+            participants, lease_serial = self._join(connection, lease_s, None, is_try=is_non_blocking)
+        elif notified_token == own_entry.token and not own_entry.is_broken:
             # A notification only saves a read. The rules are still checked below.
-            roster, leased = self._write(connection, me, HOLDS, lease_s)
-        elif keep_s and me.state == JOINED and clock.now() >= self._written_at + WAITER_REFRESH_S:
-            roster, _ = self._write(connection, me, JOINED, keep_s)
+            participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
+        elif (
+            waiter_ttl_s and own_entry.state == JOINED and clock.now() >= self._written_at + WAITER_REFRESH_S
+        ):
+            participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         else:
-            roster = self._stored.read(connection)
+            participants = self._stored.read(connection)
         for _ in range(_ROUNDS):
-            roster = self._note(is_wanted, self._stored.remove_expired(connection, roster, but=self._owner))
+            participants = self._note(
+                is_wanted, self._stored.remove_expired(connection, participants, but=self._owner)
+            )
             if self._rule.weight and self._rule.limit is None:
-                roster = self._stored.restore_limit(connection, roster)
-            me = roster.find(self._owner)
-            error = roster.refusal_error(self._rule)
-            if error or (self.paired_owner and not _is_held(roster.find(self.paired_owner))):
+                participants = self._stored.restore_limit(connection, participants)
+            own_entry = participants.find(self._owner)
+            error = participants.refusal_error(self._rule)
+            if error or (self.paired_owner and not _is_held(participants.find(self.paired_owner))):
                 self._leave(connection, is_wanted)
                 return RefusedReply(0.0, error=error)
-            if me is None and is_try and not roster.would_grant(self._want, beside=self.paired_owner):
-                return self._behind(connection, roster, None, waits=False)
-            if me is None:  # the member has expired, or the roster has changed since the join was made
-                roster, leased = self._join(connection, lease_s, roster, is_try=is_try)
-            elif me.is_broken:  # an operator has ended the member before it knew of its grant
-                roster = self._stored.remove(connection, roster, [me])
-            elif roster.may_hold(me, beside=self.paired_owner):
-                # A writer takes its token only now. One from before, while the path was free, may be older than that
-                # of a writer that has come and gone meanwhile.
-                if me.serial == leased and (me.state == HOLDS or self._want != "w"):
-                    self._token = int(me.token)
-                    return self._token
-                roster, leased = self._write(connection, me, HOLDS, lease_s)
-            elif is_try:  # the limit has shrunk since the join, or the join had no condition
-                answer = self._behind(connection, roster, me, waits=False)
-                self._leave(connection, is_wanted)
-                return answer
-            elif (
-                me.state == JOINED
-                and keep_s - 2 * WAITER_REFRESH_S < roster.remaining_s(me) < keep_s + WAITER_REFRESH_S
+            if (
+                own_entry is None
+                and is_non_blocking
+                and not participants.would_grant(self._want, beside=self.paired_owner)
             ):
-                return self._behind(connection, roster, me, waits=True)
-            else:  # a place is kept only briefly, so that a dead waiter does not hold up others for a lease
-                roster, _ = self._write(connection, me, JOINED, keep_s)
+                return self._behind(connection, participants, None, waits=False)
+            if own_entry is None:  # the member has expired, or the list has changed since the join
+                participants, lease_serial = self._join(
+                    connection, lease_s, participants, is_try=is_non_blocking
+                )
+            elif own_entry.is_broken:  # an operator has ended the member before it knew of its grant
+                participants = self._stored.remove(connection, participants, [own_entry])
+            elif participants.may_hold(own_entry, beside=self.paired_owner):
+                # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join,
+                # while the path was free, may be older than that of a writer that has come and gone
+                # meanwhile.
+                if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._want != "w"):
+                    self._token = int(own_entry.token)
+                    return self._token
+                participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
+            elif is_non_blocking:  # the limit has shrunk since the join, or the join had no condition
+                reply = self._behind(connection, participants, own_entry, waits=False)
+                self._leave(connection, is_wanted)
+                return reply
+            elif (
+                own_entry.state == JOINED
+                and waiter_ttl_s - 2 * WAITER_REFRESH_S
+                < participants.remaining_s(own_entry)
+                < waiter_ttl_s + WAITER_REFRESH_S
+            ):
+                # The waiter's entry expires about when it should, so it needs no write.
+                return self._behind(connection, participants, own_entry, waits=True)
+            else:
+                # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole
+                # lease.
+                participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         return BusyReply(WAITER_REFRESH_S)
 
     def _read_under_writer(
         self, connection: object, lease_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
-        """Stand right behind the owner's write member, with its token, so that no other writer gets in between."""
-        roster = self._stored.read(connection)
-        leased = 0
+        """
+        Acquire the read side while the paired member holds the write side. Return the token, or why there is
+        none.
+
+        The reader's entry is inserted right behind the writer's, with the same token, so that no other writer
+        gets in between.
+        """
+        participants = self._stored.read(connection)
+        lease_serial = 0  # the serial number of this call's last write
         for _ in range(_ROUNDS):
-            me = self._note(is_wanted, roster).find(self._owner)
-            writer = roster.find(self.paired_owner)
+            own_entry = self._note(is_wanted, participants).find(self._owner)
+            writer = participants.find(self.paired_owner)
             if writer is None or writer.is_broken:
                 self._leave(connection, is_wanted)
                 return RefusedReply(0.0)
-            if me and me.serial == leased:
-                self._token = int(me.token)
+            if own_entry and own_entry.serial == lease_serial:
+                self._token = int(own_entry.token)
                 return self._token
-            if me:  # it has waited before its owner became the writer, or an answer was lost
-                roster = self._stored.remove(connection, roster, [me])
+            # The reader was already waiting when its caller became the writer, or a reply was lost.
+            if own_entry:
+                participants = self._stored.remove(connection, participants, [own_entry])
                 continue
-            leased = next(self._serials)
+            lease_serial = next(self._serials)
             # The writer's entry changes, too. Otherwise this edit could be made twice.
-            both = writer._replace(expires_at_us=int(writer.expires_at_us) + 1).text
-            both += Participant(self._owner, "r", HOLDS, leased, writer.token, EXPIRY_PLACEHOLDER).text
-            roster = self._stored.apply_edits(
-                connection, [ParticipantEdit(self._owner, writer.text, both, self._data)], _us(lease_s)
+            both_entries = writer._replace(expires_at_us=int(writer.expires_at_us) + 1).text
+            both_entries += Participant(
+                self._owner, "r", HOLDS, lease_serial, writer.token, EXPIRY_PLACEHOLDER
+            ).text
+            participants = self._stored.apply_edits(
+                connection,
+                [ParticipantEdit(self._owner, writer.text, both_entries, self._data)],
+                _us(lease_s),
             )
         return BusyReply(WAITER_REFRESH_S)
 
-    def _note(self, is_wanted: Callable[[], bool], roster: Participants) -> Participants:
+    def _note(self, is_wanted: Callable[[], bool], participants: Participants) -> Participants:
+        """
+        Remember a list as the last one seen, and return it. Raises `_SupersededError` if this call is
+        superseded.
+        """
         if not is_wanted():
             raise _SupersededError
-        self._seen = roster
-        return roster
+        self._seen = participants
+        return participants
 
     def _join(
         self, connection: object, lease_s: float, seen: Participants | None, *, is_try: bool
     ) -> tuple[Participants, int]:
+        """
+        Request that this member's entry be appended, with a whole lease. Return the new list and the entry's
+        serial.
+
+        The store may have refused the entry. `seen` is the list from the previous reply in this call, if
+        there was any.
+        """
         serial = next(self._serials)
         self._written_at = clock.now()
         text = Participant(
@@ -214,21 +285,31 @@ class Participation:
         ).text
         entry = ParticipantEdit(self._owner, "", text, self._data)
         rule = self._rule
-        room = (
+        condition = (
             capacity_condition_for(rule, seen, is_upgrade=bool(self.paired_owner)) if is_try else ANY_CAPACITY
         )
-        return self._stored.join(connection, entry, _us(lease_s), rule, header_of(rule), room), serial
+        return self._stored.join(connection, entry, _us(lease_s), rule, header_of(rule), condition), serial
 
     def _write(
-        self, connection: object, me: Participant, state: str, span_s: float
+        self, connection: object, own_entry: Participant, state: str, ttl_s: float
     ) -> tuple[Participants, int]:
+        """
+        Rewrite this member's entry with `state`, to expire in `ttl_s`. Return the new list and the write's
+        serial.
+
+        The store changes nothing if the entry is no longer `own_entry`.
+        """
         # Tokens of readers and writers rise in the order of their grants.
-        token = TOKEN_PLACEHOLDER if state == HOLDS and not self._rule.weight else me.token
-        edit, serial = self._edit(me._replace(state=state, token=token), me)
+        token = TOKEN_PLACEHOLDER if state == HOLDS and not self._rule.weight else own_entry.token
+        edit, serial = self._edit(own_entry._replace(state=state, token=token), own_entry)
         self._written_at = clock.now()
-        return self._stored.apply_edits(connection, [edit], _us(span_s)), serial
+        return self._stored.apply_edits(connection, [edit], _us(ttl_s)), serial
 
     def _edit(self, new: Participant, old: Participant) -> tuple[ParticipantEdit, int]:
+        """
+        Return the edit that replaces `old` by `new`, with a new expiry and the next serial number; and that
+        number.
+        """
         serial = next(self._serials)
         return ParticipantEdit(
             self._owner,
@@ -238,94 +319,128 @@ class Participation:
         ), serial
 
     def _behind(
-        self, connection: object, roster: Participants, me: Participant | None, *, waits: bool
+        self, connection: object, participants: Participants, own_entry: Participant | None, *, waits: bool
     ) -> QueuedReply:
-        """Describe the members ahead. `me` is None for a try that has not joined."""
-        before = roster.members if me is None else roster.members[: roster.members.index(me)]
-        before = [member for member in before if member.owner != self.paired_owner]
-        holding = roster.holders()
-        blockers = self._rule.blockers
-        holders = tuple(member.owner for member in before if member.owner in holding)
-        ahead = sum(
-            member.owner not in holding and rule_of(member.demand).marker in blockers for member in before
+        """
+        Return the reply that describes the members ahead of this one.
+
+        `own_entry` is None for a non-blocking acquire that has not joined.
+        """
+        members_ahead = (
+            participants.members
+            if own_entry is None
+            else participants.members[: participants.members.index(own_entry)]
         )
-        holder = before[0].owner
+        members_ahead = [member for member in members_ahead if member.owner != self.paired_owner]
+        holder_ids = participants.holders()
+        blockers = self._rule.blockers
+        holders = tuple(member.owner for member in members_ahead if member.owner in holder_ids)
+        waiters_ahead = sum(
+            member.owner not in holder_ids and rule_of(member.demand).marker in blockers
+            for member in members_ahead
+        )
+        holder = members_ahead[0].owner
         if self.needs_holder_description and self._holder[0] != holder:
-            found = self._stored.participant_backend.descriptions(connection, roster.path, [holder])
-            self._holder = holder, found.get(holder, b"")
+            descriptions = self._stored.participant_backend.descriptions(
+                connection, participants.path, [holder]
+            )
+            self._holder = holder, descriptions.get(holder, b"")
         # Only the first waiter watches the leases. It notifies the others if a holder has died.
-        left_s = float("inf") if ahead else min(map(roster.remaining_s, before))
+        remaining_s = float("inf") if waiters_ahead else min(map(participants.remaining_s, members_ahead))
         return QueuedReply(
-            max(left_s, 0.001),
+            max(remaining_s, 0.001),
             holder,
             self._holder[1],
-            is_next=waits and not ahead,
-            waiters_ahead=ahead,
-            sequence=int(me.token) if me and waits else 0,
+            is_next=waits and not waiters_ahead,
+            waiters_ahead=waiters_ahead,
+            sequence=int(own_entry.token) if own_entry and waits else 0,
             holders=holders,
-            limit=roster.limit,
+            limit=participants.limit,
         )
 
     def count_available(self, most: int) -> int:
-        """Return for how many more members the last roster had room, or `most` if it had only readers."""
-        roster = self._seen
-        if roster is None:
+        """
+        Return how many more members the list that was last seen could grant at once.
+
+        For a semaphore, that is the number of free permits. For a read/write lock, it is `most` if there were
+        only readers, and otherwise 0.
+        """
+        participants = self._seen
+        if participants is None:
             return 0
-        if roster.limit is None:
-            return most if roster.would_grant("r") else 0
-        return max(0, roster.limit - sum(int(member.demand) for member in roster.members))
+        if participants.limit is None:
+            return most if participants.would_grant("r") else 0
+        return max(0, participants.limit - sum(int(member.demand) for member in participants.members))
 
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:
+        """Extend this member's lease. Return False if it no longer holds the lock."""
         return bool(renew_participants(connection, [self], lease_s))
 
     def release(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
+        """
+        Leave the queue, as a holder or as a waiter. Return whether this call has removed the member's entry.
+        """
         return self._leave(connection, _always)
 
     def _leave(self, connection: object, is_wanted: Callable[[], bool]) -> bool:
-        """Return whether it was there. A broken member stays until its lease ends, as the holder of a plain lock."""
-        roster = self._seen
-        if roster is None or roster.find(self._owner) is None:
-            roster = self._stored.read(connection)
-        while (me := roster.find(self._owner)) and not me.is_broken:
+        """
+        Remove this member's entry, and notify the waiters that may then hold the lock. Return whether it was
+        removed.
+
+        A member that an operator has broken stays until its lease expires, like the holder of a plain lock.
+        """
+        participants = self._seen
+        if participants is None or participants.find(self._owner) is None:
+            participants = self._stored.read(connection)
+        while (own_entry := participants.find(self._owner)) and not own_entry.is_broken:
             if not is_wanted():
                 raise _SupersededError
-            roster = self._stored.remove(connection, roster, [me])
-            if roster.snapshot.is_changed:
+            participants = self._stored.remove(connection, participants, [own_entry])
+            if participants.snapshot.is_changed:
                 self._seen = None
-                self._stored.remove_expired(connection, roster)
+                self._stored.remove_expired(connection, participants)
                 return True
         return False
 
 
 def renew_participants(connection: object, members: Sequence[Participation], lease_s: float) -> set[str]:
-    """Extend the leases of holders of one path. Return the ids of those that still hold it."""
+    """
+    Extend the leases of several holders of one path. Return the ids of the members that still hold the lock.
+
+    A write does nothing if the entry has changed since it was read, so it is repeated until a reply shows it.
+    """
     stored = members[0]._stored
     renewed = set[str]()
-    roster = members[0]._seen if len(members) == 1 else None
-    serials: dict[Participation, int] = {}
+    participants = members[0]._seen if len(members) == 1 else None
+    written_serials: dict[Participation, int] = {}
     while True:
-        roster = roster or stored.read(connection)
-        entries = {one.owner: one for one in roster.members}
+        participants = participants or stored.read(connection)
+        entries = {entry.owner: entry for entry in participants.members}
         edits = []
         for member in members:
-            me = entries.get(member._owner)
-            # With another token, it is a `join` that has arrived late, after the holder was removed.
-            if me is None or me.is_broken or me.token != member._token:
+            stored_entry = entries.get(member._owner)
+            # An entry with another token comes from a join that has arrived late, after the holder was
+            # removed.
+            if stored_entry is None or stored_entry.is_broken or stored_entry.token != member._token:
                 continue
-            member._seen = roster
-            if me.serial >= serials.get(member, me.serial + 1):  # this write, or that of a later renewal
-                renewed.add(me.owner)
+            member._seen = participants
+            # True if the entry shows this call's write, or that of a later renewal. False before this call
+            # has written.
+            if stored_entry.serial >= written_serials.get(member, stored_entry.serial + 1):
+                renewed.add(stored_entry.owner)
             else:
-                edit, serials[member] = member._edit(me._replace(state=HOLDS), me)
+                edit, written_serials[member] = member._edit(stored_entry._replace(state=HOLDS), stored_entry)
                 edits.append(edit)
         if not edits:
             return renewed
-        roster = stored.apply_edits(connection, edits, _us(lease_s))
+        participants = stored.apply_edits(connection, edits, _us(lease_s))
 
 
 def _is_held(member: Participant | None) -> bool:
+    """Return whether a member is in the list, and no operator has broken it."""
     return member is not None and not member.is_broken
 
 
 def _us(seconds: float) -> int:
+    """Convert seconds to microseconds."""
     return int(seconds * 1_000_000)

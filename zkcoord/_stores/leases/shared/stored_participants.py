@@ -1,5 +1,15 @@
-"""`StoredParticipants`: the changes to one path's roster. Each is made of requests to `ParticipantBackend`, and may be
-repeated."""
+"""
+`StoredParticipants`: reads and changes the holders and waiters of a semaphore or read/write lock on Redis or
+SQL.
+
+The store keeps them in one text, the *participant list*. Each holder or waiter is a *member*, with an entry
+in the list that expires unless it is written again. A member's ``owner`` is its id, and its description is
+stored apart from the list. An *edit* replaces a part of the text if that part is still there. A semaphore's
+*limit* is its number of permits; a *persistent* limit was set by `resize`, and stays in the store without
+members.
+
+Each method is made of requests to the store's `ParticipantBackend`, and is safe to repeat.
+"""
 
 import os
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -34,18 +44,24 @@ from zkcoord._stores.leases.shared.participants import (
 from zkcoord._stores.leases.waiters import WaiterRegistry
 from zkcoord.errors import ZkCoordError
 
-#: A limit that `resize` has set is kept for so long after the last use: longer than a yearly job pauses.
+#: A persistent limit is kept for this many µs after its last use. That is longer than a yearly job pauses.
 KEPT_US = 400 * 86_400 * 1_000_000
 
 
 log: EventLog = get_logger("lease")
 
-#: The limits that this process has seen, by store and path. They outlast lock objects and connections.
+#: The persistent limits that this process has seen, by store and path. They outlast lock objects and
+#: connections.
 _limits = SeenLimits()
 
 
 class StoredParticipants:
-    """Has no state. `waiters` are those of this process, which are woken without a request."""
+    """
+    The operations on one path's participant list. It keeps no copy of the list.
+
+    `waiters` has the waiters of this process, which are woken without a request. `store_key` identifies the
+    store under which a persistent limit is remembered.
+    """
 
     def __init__(
         self, rosters: ParticipantBackend, waiters: WaiterRegistry, path: str, store_key: object = None
@@ -56,13 +72,14 @@ class StoredParticipants:
         self._limit_key = store_key or rosters, path
 
     def _seen(self, snapshot: ParticipantsSnapshot) -> Participants:
-        """Parse a roster, and remember a limit that `resize` has set."""
-        roster = Participants(self.path, snapshot)
-        if roster.has_persistent_limit and roster.limit:
-            _limits.remember(self._limit_key, roster.limit)
-        return roster
+        """Parse the store's reply. If it has a persistent limit, remember that for `restore_limit`."""
+        participants = Participants(self.path, snapshot)
+        if participants.has_persistent_limit and participants.limit:
+            _limits.remember(self._limit_key, participants.limit)
+        return participants
 
     def read(self, connection: object) -> Participants:
+        """Return what the store has at the path now."""
         return self._seen(self.participant_backend.read(connection, self.path))
 
     def join(
@@ -74,6 +91,13 @@ class StoredParticipants:
         head: str,
         room: CapacityCondition = ANY_CAPACITY,
     ) -> Participants:
+        """
+        Append ``entry.new`` to the list, and return the list afterwards. The entry expires in `span_us`.
+
+        The store appends only to a list of the kind and limit of `rule` that meets the condition `room`, and
+        does not have this member yet. If the path is free, it begins a list with the header `head`, unless
+        that is empty.
+        """
         snapshot = self.participant_backend.join(
             connection, self.path, entry, span_us, match=join_pattern_of(rule), head=head, room=room
         )
@@ -86,91 +110,122 @@ class StoredParticipants:
         span_us: int,
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> Participants:
-        """Make at least one edit, in their order. Return the roster after the last one."""
-        most = self.participant_backend.max_edits(connection) if len(edits) > 1 else 1
-        for start in range(0, len(edits), most):
-            some = edits[start : start + most]
-            is_last = start + most >= len(edits)
+        """
+        Send one or more edits in their order, in as many requests as the store needs. Return the list
+        afterwards.
+
+        New expiries are `span_us` from now. `notified` has tokens by the ids of waiters. These are notified
+        with the last request, if that changes the list.
+        """
+        batch_size = self.participant_backend.max_edits(connection) if len(edits) > 1 else 1
+        for start in range(0, len(edits), batch_size):
+            batch = edits[start : start + batch_size]
+            is_last = start + batch_size >= len(edits)
             snapshot = self.participant_backend.apply_edits(
-                connection, self.path, some, span_us, notified if is_last else NO_NOTIFICATIONS
+                connection, self.path, batch, span_us, notified if is_last else NO_NOTIFICATIONS
             )
         return self._seen(snapshot)
 
     def remove(self, connection: object, seen: Participants, gone: Sequence[Participant]) -> Participants:
         """
-        Remove members that are still as they were seen, and call the waiters for which that makes room.
+        Remove members of the list `seen`, and notify the waiters that may then hold the lock. Return the new
+        list.
 
-        An expired member that has been renewed meanwhile stays, and one that is removed cannot be renewed. So nobody
-        is granted in the place of a member that believes to hold the lock. The last member takes the roster along.
+        A member is removed only if its entry is still as it was seen. So an expired member that has been
+        renewed meanwhile stays, and a member that is removed cannot be renewed. Thus nobody is granted
+        instead of a member that believes that it holds the lock. The list is deleted with its last member,
+        unless it has a persistent limit.
         """
-        owners = [one.owner for one in gone]
-        free = ParticipantsSnapshot(is_changed=True)
-        is_last = len(gone) == len(seen.members) and not seen.has_persistent_limit
-        if is_last and self.participant_backend.delete_if_unchanged(
+        owners = [member.owner for member in gone]
+        free_path = ParticipantsSnapshot(is_changed=True)
+        leaves_list_unused = len(gone) == len(seen.members) and not seen.has_persistent_limit
+        if leaves_list_unused and self.participant_backend.delete_if_unchanged(
             connection, self.path, seen.snapshot.text, owners
         ):
-            return Participants(self.path, free)
+            return Participants(self.path, free_path)
         if not gone:
             return self.read(connection)
-        # Those that were ahead have been called, or never waited. The calls that can be foreseen go with the edits.
-        spared = {*takewhile(lambda owner: owner not in owners, (one.owner for one in seen.members))}
-        rest = [one for one in seen.members if one.owner not in owners]
-        notified = {
-            one: token
-            for one, token in _admitted(gone, rest, seen.limit, spared)
-            if one not in self._waiters.by_id
+        # The members ahead of the removed ones have been notified before, or never waited.
+        owners_ahead = {
+            *takewhile(lambda owner: owner not in owners, (member.owner for member in seen.members))
         }
-        edits = [ParticipantEdit(one.owner, one.text) for one in gone]
-        after = self.apply_edits(connection, edits, KEPT_US * seen.has_persistent_limit, notified)
-        if after.is_unused and self.participant_backend.delete_if_unchanged(
-            connection, self.path, after.snapshot.text, ()
+        remaining = [member for member in seen.members if member.owner not in owners]
+        # The notifications that can be foreseen go with the edits. This process's waiters are woken
+        # afterwards.
+        notified = {
+            owner: token
+            for owner, token in _admitted(gone, remaining, seen.limit, owners_ahead)
+            if owner not in self._waiters.by_id
+        }
+        edits = [ParticipantEdit(member.owner, member.text) for member in gone]
+        updated = self.apply_edits(connection, edits, KEPT_US * seen.has_persistent_limit, notified)
+        if updated.is_unused and self.participant_backend.delete_if_unchanged(
+            connection, self.path, updated.snapshot.text, ()
         ):
-            return Participants(self.path, free._replace(is_changed=after.snapshot.is_changed))
-        if after.members and after.snapshot.is_changed:
-            self._notify(connection, _admitted(gone, after.members, after.limit, {*spared, *notified}))
-        return after
+            return Participants(self.path, free_path._replace(is_changed=updated.snapshot.is_changed))
+        if updated.members and updated.snapshot.is_changed:
+            self._notify(
+                connection, _admitted(gone, updated.members, updated.limit, {*owners_ahead, *notified})
+            )
+        return updated
 
     def remove_expired(self, connection: object, roster: Participants, but: str = "") -> Participants:
-        """Remove dead members, and a roster without members."""
-        while (dead := roster.expired_members(but)) or roster.is_unused:
-            roster = self.remove(connection, roster, dead)
+        """
+        Remove expired members, except the member with the id `but`, and delete an unused list. Return the new
+        list.
+        """
+        while (expired := roster.expired_members(but)) or roster.is_unused:
+            roster = self.remove(connection, roster, expired)
         return roster
 
     def _notify(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
-        elsewhere = {}
+        """
+        Wake waiters, given as (id, token): those of this process directly, and all others through the store.
+        """
+        remote_tokens = {}
         for owner, token in waiters:
-            if here := self._waiters.by_id.get(owner):
-                here[1].wake(token)
+            if local_waiter := self._waiters.by_id.get(owner):
+                local_waiter[1].wake(token)
             else:
-                elsewhere[owner] = token
-        if elsewhere:
-            self.participant_backend.notify(connection, self.path, elsewhere)
+                remote_tokens[owner] = token
+        if remote_tokens:
+            self.participant_backend.notify(connection, self.path, remote_tokens)
 
     # --- for operators
 
     def resize(self, connection: object, roster: Participants, limit: int) -> ZkCoordError | None:
-        """Set a semaphore's limit, and keep it. Return the error if the path has another kind of lock."""
+        """
+        Give a semaphore a persistent limit, and notify the waiters that fit into it.
+
+        Return the error if the path has another kind of lock; else None.
+        """
         rule = semaphore_rule(1, None)
-        wanted = limit_text(limit, True)
+        new_limit_text = limit_text(limit, True)
         while True:
             roster = self.remove_expired(connection, roster)
             if error := roster.conflict_error(rule):
                 return error
             if roster.limit is None:
                 roster = self._create(connection, limit)
-            elif (found := limit_text(roster.limit, roster.has_persistent_limit)) == wanted:
+            elif (old_limit_text := limit_text(roster.limit, roster.has_persistent_limit)) == new_limit_text:
                 self._notify(connection, _admitted((), roster.members, roster.limit, ()))
                 return None
             else:
-                # Without their state, holders above a smaller limit would be listed as waiters.
-                above = [*granted_participants(roster.members, roster.limit)][
+                # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as
+                # waiters.
+                above_new_limit = [*granted_participants(roster.members, roster.limit)][
                     len([*granted_participants(roster.members, limit)]) :
                 ]
-                edits = [_with_state(one, HOLDS) for one in above if one.state == JOINED]
-                roster = self.apply_edits(connection, [*edits, ParticipantEdit("", found, wanted)], KEPT_US)
+                edits = [_with_state(member, HOLDS) for member in above_new_limit if member.state == JOINED]
+                roster = self.apply_edits(
+                    connection, [*edits, ParticipantEdit("", old_limit_text, new_limit_text)], KEPT_US
+                )
 
     def restore_limit(self, connection: object, roster: Participants) -> Participants:
-        """If the path is free, but this process has seen a limit of `resize` there, store that limit again."""
+        """
+        If the path is free, but this process has seen a persistent limit there, store that again. Return the
+        list.
+        """
         if roster.snapshot.owner or not (limit := _limits.get(self._limit_key)):
             return roster
         roster = self._create(connection, limit)
@@ -181,46 +236,66 @@ class StoredParticipants:
     def remove_limit(self, connection: object) -> bool:
         """Delete the limit of a semaphore without members. Return whether the path has no limit now."""
         while True:
-            roster = self.remove_expired(connection, self.read(connection))
-            if roster.limit is None:
+            participants = self.remove_expired(connection, self.read(connection))
+            if participants.limit is None:
                 _limits.forget(self._limit_key)
                 return True
-            if roster.members:
+            if participants.members:
                 return False
-            self.participant_backend.delete_if_unchanged(connection, self.path, roster.snapshot.text, ())
+            self.participant_backend.delete_if_unchanged(
+                connection, self.path, participants.snapshot.text, ()
+            )
 
     def _create(self, connection: object, limit: int) -> Participants:
-        """Store a limit that outlasts the members, unless the path is in use."""
-        nobody = ParticipantEdit(os.urandom(16).hex(), "")
-        head = header_of(semaphore_rule(1, limit), is_kept=True)
-        return self.join(connection, nobody, KEPT_US, semaphore_rule(1, None), head)
+        """
+        Store a list with a persistent limit and no members, unless the path is in use. Return what is there
+        then.
+        """
+        empty_entry = ParticipantEdit(os.urandom(16).hex(), "")
+        header = header_of(semaphore_rule(1, limit), is_kept=True)
+        return self.join(connection, empty_entry, KEPT_US, semaphore_rule(1, None), header)
 
     def queue_entries(self, connection: object, roster: Participants) -> list[QueueEntry]:
-        """Return the living members, oldest first, with their descriptions."""
+        """Return the members that have not expired, oldest first. Reads their descriptions from the store."""
         owners = [member.owner for member in roster.members]
         return queue_entries_of(
             roster, self.participant_backend.descriptions(connection, self.path, owners) if owners else {}
         )
 
     def break_hold(self, connection: object, token: int, at_ms: int) -> bool:
-        """As `RecordBackend.break_hold`. A writer that also reads has two members with this token."""
-        roster = self.read(connection)
+        """
+        Mark the holder with this token as broken by an operator at `at_ms`. Return False if there is no such
+        holder.
+
+        Its entry keeps its expiry. A writer that also holds the read side has two members with this token.
+        """
+        participants = self.read(connection)
         while True:
-            holders = roster.holders()
-            found = [one for one in roster.members if one.token == token and one.owner in holders]
-            found = [one for one in found if roster.remaining_s(one) > 0]
-            if all(one.is_broken for one in found):
-                return bool(found)
-            roster = self.apply_edits(connection, [_with_state(one, f"{BROKEN}{at_ms}") for one in found], 0)
+            holders = participants.holders()
+            matches = [
+                member for member in participants.members if member.token == token and member.owner in holders
+            ]
+            matches = [member for member in matches if participants.remaining_s(member) > 0]
+            if all(member.is_broken for member in matches):
+                return bool(matches)
+            participants = self.apply_edits(
+                connection, [_with_state(member, f"{BROKEN}{at_ms}") for member in matches], 0
+            )
 
 
 def stored_participants_at(renewer: Renewer, path: str) -> StoredParticipants:
-    """Return the steps for a path. Raises `ConfigError` if the store has no rosters."""
+    """
+    Return the operations on a path's list. Raises `ConfigError` if the store has only plain locks (Redlock).
+    """
     return StoredParticipants(renewer.participant_backend, renewer.waiters, path, renewer.store.key)
 
 
 def queue_entries_of(roster: Participants, descriptions: Mapping[str, bytes]) -> list[QueueEntry]:
-    """Return the living members of a roster, oldest first."""
+    """
+    Return the members that have not expired as entries for a listing, oldest first.
+
+    The stored token is a holder's fencing token, and a waiter's sequence number.
+    """
     holders = roster.holders()
     return [
         QueueEntry(
@@ -239,16 +314,25 @@ def queue_entries_of(roster: Participants, descriptions: Mapping[str, bytes]) ->
 
 
 def _admitted(
-    gone: Sequence[Participant], members: list[Participant], limit: int | None, spared: Container[str]
+    gone: Sequence[Participant], members: list[Participant], limit: int | None, skipped: Container[str]
 ) -> Iterator[tuple[str, int]]:
-    """Yield owner and token of the members that may hold the lock without knowing it, now that others are gone."""
+    """
+    Yield (id, token) of the waiters to notify: the `members` that may hold the lock only now that `gone` have
+    left.
+
+    If `gone` is empty, as after a resize, these are all members that may hold the lock and are not marked as
+    holders. The ids in `skipped` are left out.
+    """
     if limit is None and all(member.demand == "r" for member in (*gone, *members)):
         return  # readers never wait for each other
-    had_room = {one.owner for one in granted_participants([*gone, *members], limit)} if gone else ()
-    for one in granted_participants(members, limit):
-        if one.state == JOINED and one.owner not in spared and one.owner not in had_room:
-            yield one.owner, int(one.token)
+    granted_before = (
+        {member.owner for member in granted_participants([*gone, *members], limit)} if gone else ()
+    )
+    for member in granted_participants(members, limit):
+        if member.state == JOINED and member.owner not in skipped and member.owner not in granted_before:
+            yield member.owner, int(member.token)
 
 
-def _with_state(one: Participant, state: str) -> ParticipantEdit:
-    return ParticipantEdit(one.owner, one.text, one._replace(state=state).text)
+def _with_state(member: Participant, state: str) -> ParticipantEdit:
+    """Return the edit that changes only the state of a member."""
+    return ParticipantEdit(member.owner, member.text, member._replace(state=state).text)
