@@ -46,9 +46,9 @@ class ClusterNodes:
         suspects: the nodes that have not replied since their last failure.
     """
 
-    def __init__(self, known: list[Address], remap: Callable[[Address], Address] | None) -> None:
+    def __init__(self, seed_nodes: list[Address], remap: Callable[[Address], Address] | None) -> None:
         # All known nodes, each with the rank of its last failure: larger is later, and 0 is never.
-        self._failures: dict[Address | None, int] = dict.fromkeys(known, 0) if known else {None: 0}
+        self._failures: dict[Address | None, int] = dict.fromkeys(seed_nodes, 0) if seed_nodes else {None: 0}
         self._remap = remap
         self.aliases: dict[Address | None, Address] = {}
         self.owners: dict[int, Address | None] = {}
@@ -150,9 +150,9 @@ class ClusterConnection:
         nodes.suspects.difference_update((address, self._home))
         self._open = {self._home: first}  # the open connections by address
 
-    def _tell(self, what: str) -> Any:
+    def _tell(self, subcommand: str) -> Any:
         """Send a CLUSTER command to the current node, and return its reply; None if the node refuses it."""
-        self.current.send_command("CLUSTER", what)
+        self.current.send_command("CLUSTER", subcommand)
         with suppress(self._errors.ResponseError):  # a proxy, or a user with few rights
             return self.current.read_response()
         return None

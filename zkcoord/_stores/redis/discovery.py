@@ -56,8 +56,8 @@ class _Sentinels:
     Thread-safe.
     """
 
-    def __init__(self, theirs: Any) -> None:
-        self._theirs = theirs
+    def __init__(self, users_sentinel: Any) -> None:
+        self._theirs = users_sentinel
 
     @property
     def sentinels(self) -> list[Any]:

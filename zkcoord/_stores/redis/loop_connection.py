@@ -161,8 +161,8 @@ class _SocketWatcher:
     loop: AbstractEventLoop | None = None
     _descriptor: int | None = None
 
-    def __init__(self, loop: AbstractEventLoop, end: socket.socket) -> None:
-        descriptor = os.dup(end.fileno())
+    def __init__(self, loop: AbstractEventLoop, watched_socket: socket.socket) -> None:
+        descriptor = os.dup(watched_socket.fileno())
         self._descriptor = descriptor
         # Not in the caller's context, whose variables would stay alive.
         Context().run(loop.add_reader, descriptor, self._read, loop, descriptor)

@@ -91,9 +91,9 @@ class Participant(NamedTuple):
 
 
 @lru_cache(maxsize=256)
-def rule_of(want: str) -> Rule:
+def rule_of(demand: str) -> Rule:
     """Return the rule for a `Participant.demand`. The same member would follow that rule on ZooKeeper."""
-    return _SIDES.get(want) or semaphore_rule(int(want), None)
+    return _SIDES.get(demand) or semaphore_rule(int(demand), None)
 
 
 def demand_of(rule: Rule) -> str:
@@ -188,31 +188,35 @@ class Participants:
                 return member
         return None
 
-    def remaining_s(self, one: Participant) -> float:
+    def remaining_s(self, member: Participant) -> float:
         """Return the seconds until a member expires; 0 or less if it has expired."""
-        return (int(one.expires_at_us) - self.snapshot.now_us) / 1e6
+        return (int(member.expires_at_us) - self.snapshot.now_us) / 1e6
 
     @property
     def is_unused(self) -> bool:
         """Whether this is a list without members or a persistent limit, which should be deleted."""
         return self.is_readable and not self.members and not self.has_persistent_limit
 
-    def may_hold(self, one: Participant, beside: str = "") -> bool:
+    def may_hold(self, member: Participant, ignored_owner: str = "") -> bool:
         """
         Return whether a member of the list may hold the lock.
 
-        `beside` is the id of a member to ignore: in an upgrade, the caller's own reader.
+        `ignored_owner` is the id of a member to ignore: in an upgrade, the caller's own reader.
         """
-        others = (other for other in self.members if other.owner != beside) if beside else self.members
-        return one in granted_participants(others, self.limit)
+        others = (
+            (other for other in self.members if other.owner != ignored_owner)
+            if ignored_owner
+            else self.members
+        )
+        return member in granted_participants(others, self.limit)
 
-    def would_grant(self, want: str, beside: str = "") -> bool:
+    def would_grant(self, demand: str, ignored_owner: str = "") -> bool:
         """
         Return whether a new member with this demand would be granted at once, ignoring the member with the id
-        `beside`.
+        `ignored_owner`.
         """
-        newcomer = Participant("", want, JOINED, 0, 0, 0)
-        others = [member for member in self.members if member.owner != beside]
+        newcomer = Participant("", demand, JOINED, 0, 0, 0)
+        others = [member for member in self.members if member.owner != ignored_owner]
         return newcomer in granted_participants([*others, newcomer], self.limit)
 
     def holders(self) -> set[str]:
@@ -230,9 +234,9 @@ class Participants:
         )
         return max(0, limit - sum(int(member.demand) for member in live_holders))
 
-    def expired_members(self, but: str = "") -> list[Participant]:
+    def expired_members(self, except_owner: str = "") -> list[Participant]:
         """
-        Return the expired members that should be removed, except the member with the id `but`.
+        Return the expired members that should be removed, except the member with the id `except_owner`.
 
         An expired member behind a waiter that stays is returned only after `_FORGOTTEN_US`.
         """
@@ -243,7 +247,7 @@ class Participants:
         expired = []
         cutoff_us = now_us
         for member in self.members:
-            if int(member.expires_at_us) <= cutoff_us and member.owner != but:
+            if int(member.expires_at_us) <= cutoff_us and member.owner != except_owner:
                 expired.append(member)
             elif member.owner not in holders:
                 cutoff_us = now_us - _FORGOTTEN_US

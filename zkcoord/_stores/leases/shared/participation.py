@@ -161,7 +161,9 @@ class Participation:
         # none.
         lease_serial = 0
         if not own_entry:
-            participants, lease_serial = self._join(connection, lease_s, None, is_try=is_non_blocking)
+            participants, lease_serial = self._join(
+                connection, lease_s, None, is_non_blocking=is_non_blocking
+            )
         elif notified_token == own_entry.token and not own_entry.is_broken:
             # A notification only saves a read. The rules are still checked below.
             participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
@@ -173,7 +175,7 @@ class Participation:
             participants = self._stored.read(connection)
         for _ in range(_ROUNDS):
             participants = self._note(
-                is_wanted, self._stored.remove_expired(connection, participants, but=self._owner)
+                is_wanted, self._stored.remove_expired(connection, participants, except_owner=self._owner)
             )
             if self._rule.weight and self._rule.limit is None:
                 participants = self._stored.restore_limit(connection, participants)
@@ -185,16 +187,16 @@ class Participation:
             if (
                 own_entry is None
                 and is_non_blocking
-                and not participants.would_grant(self._want, beside=self.paired_owner)
+                and not participants.would_grant(self._want, ignored_owner=self.paired_owner)
             ):
                 return self._behind(connection, participants, None, waits=False)
             if own_entry is None:  # the member has expired, or the list has changed since the join
                 participants, lease_serial = self._join(
-                    connection, lease_s, participants, is_try=is_non_blocking
+                    connection, lease_s, participants, is_non_blocking=is_non_blocking
                 )
             elif own_entry.is_broken:  # an operator has ended the member before it knew of its grant
                 participants = self._stored.remove(connection, participants, [own_entry])
-            elif participants.may_hold(own_entry, beside=self.paired_owner):
+            elif participants.may_hold(own_entry, ignored_owner=self.paired_owner):
                 # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join,
                 # while the path was free, may be older than that of a writer that has come and gone
                 # meanwhile.
@@ -269,7 +271,7 @@ class Participation:
         return participants
 
     def _join(
-        self, connection: object, lease_s: float, seen: Participants | None, *, is_try: bool
+        self, connection: object, lease_s: float, seen: Participants | None, *, is_non_blocking: bool
     ) -> tuple[Participants, int]:
         """
         Request that this member's entry be appended, with a whole lease. Return the new list and the entry's
@@ -286,7 +288,9 @@ class Participation:
         entry = ParticipantEdit(self._owner, "", text, self._data)
         rule = self._rule
         condition = (
-            capacity_condition_for(rule, seen, is_upgrade=bool(self.paired_owner)) if is_try else ANY_CAPACITY
+            capacity_condition_for(rule, seen, is_upgrade=bool(self.paired_owner))
+            if is_non_blocking
+            else ANY_CAPACITY
         )
         return self._stored.join(connection, entry, _us(lease_s), rule, header_of(rule), condition), serial
 
@@ -358,18 +362,18 @@ class Participation:
             limit=participants.limit,
         )
 
-    def count_available(self, most: int) -> int:
+    def count_available(self, max_count: int) -> int:
         """
         Return how many more members the list that was last seen could grant at once.
 
-        For a semaphore, that is the number of free permits. For a read/write lock, it is `most` if there were
+        For a semaphore, that is the number of free permits. For a read/write lock, it is `max_count` if there were
         only readers, and otherwise 0.
         """
         participants = self._seen
         if participants is None:
             return 0
         if participants.limit is None:
-            return most if participants.would_grant("r") else 0
+            return max_count if participants.would_grant("r") else 0
         return max(0, participants.limit - sum(int(member.demand) for member in participants.members))
 
     def renew(self, connection: object, name: str, owner: str, lease_s: float) -> bool:

@@ -64,12 +64,16 @@ class StoredParticipants:
     """
 
     def __init__(
-        self, rosters: ParticipantBackend, waiters: WaiterRegistry, path: str, store_key: object = None
+        self,
+        participant_backend: ParticipantBackend,
+        waiters: WaiterRegistry,
+        path: str,
+        store_key: object = None,
     ) -> None:
-        self.participant_backend = rosters
+        self.participant_backend = participant_backend
         self._waiters = waiters
         self.path = path
-        self._limit_key = store_key or rosters, path
+        self._limit_key = store_key or participant_backend, path
 
     def _seen(self, snapshot: ParticipantsSnapshot) -> Participants:
         """Parse the store's reply. If it has a persistent limit, remember that for `restore_limit`."""
@@ -88,18 +92,24 @@ class StoredParticipants:
         entry: ParticipantEdit,
         span_us: int,
         rule: Rule,
-        head: str,
-        room: CapacityCondition = ANY_CAPACITY,
+        header: str,
+        condition: CapacityCondition = ANY_CAPACITY,
     ) -> Participants:
         """
         Append ``entry.new`` to the list, and return the list afterwards. The entry expires in `span_us`.
 
-        The store appends only to a list of the kind and limit of `rule` that meets the condition `room`, and
-        does not have this member yet. If the path is free, it begins a list with the header `head`, unless
+        The store appends only to a list of the kind and limit of `rule` that meets `condition`, and
+        does not have this member yet. If the path is free, it begins a list with `header`, unless
         that is empty.
         """
         snapshot = self.participant_backend.join(
-            connection, self.path, entry, span_us, match=join_pattern_of(rule), head=head, room=room
+            connection,
+            self.path,
+            entry,
+            span_us,
+            match=join_pattern_of(rule),
+            head=header,
+            room=condition,
         )
         return self._seen(snapshot)
 
@@ -169,14 +179,16 @@ class StoredParticipants:
             )
         return updated
 
-    def remove_expired(self, connection: object, roster: Participants, but: str = "") -> Participants:
+    def remove_expired(
+        self, connection: object, participants: Participants, except_owner: str = ""
+    ) -> Participants:
         """
-        Remove expired members, except the member with the id `but`, and delete an unused list. Return the new
+        Remove expired members, except the member with the id `except_owner`, and delete an unused list. Return the new
         list.
         """
-        while (expired := roster.expired_members(but)) or roster.is_unused:
-            roster = self.remove(connection, roster, expired)
-        return roster
+        while (expired := participants.expired_members(except_owner)) or participants.is_unused:
+            participants = self.remove(connection, participants, expired)
+        return participants
 
     def _notify(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
         """
@@ -193,7 +205,7 @@ class StoredParticipants:
 
     # --- for operators
 
-    def resize(self, connection: object, roster: Participants, limit: int) -> ZkCoordError | None:
+    def resize(self, connection: object, participants: Participants, limit: int) -> ZkCoordError | None:
         """
         Give a semaphore a persistent limit, and notify the waiters that fit into it.
 
@@ -202,36 +214,38 @@ class StoredParticipants:
         rule = semaphore_rule(1, None)
         new_limit_text = limit_text(limit, True)
         while True:
-            roster = self.remove_expired(connection, roster)
-            if error := roster.conflict_error(rule):
+            participants = self.remove_expired(connection, participants)
+            if error := participants.conflict_error(rule):
                 return error
-            if roster.limit is None:
-                roster = self._create(connection, limit)
-            elif (old_limit_text := limit_text(roster.limit, roster.has_persistent_limit)) == new_limit_text:
-                self._notify(connection, _admitted((), roster.members, roster.limit, ()))
+            if participants.limit is None:
+                participants = self._create(connection, limit)
+            elif (
+                old_limit_text := limit_text(participants.limit, participants.has_persistent_limit)
+            ) == new_limit_text:
+                self._notify(connection, _admitted((), participants.members, participants.limit, ()))
                 return None
             else:
                 # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as
                 # waiters.
-                above_new_limit = [*granted_participants(roster.members, roster.limit)][
-                    len([*granted_participants(roster.members, limit)]) :
+                above_new_limit = [*granted_participants(participants.members, participants.limit)][
+                    len([*granted_participants(participants.members, limit)]) :
                 ]
                 edits = [_with_state(member, HOLDS) for member in above_new_limit if member.state == JOINED]
-                roster = self.apply_edits(
+                participants = self.apply_edits(
                     connection, [*edits, ParticipantEdit("", old_limit_text, new_limit_text)], KEPT_US
                 )
 
-    def restore_limit(self, connection: object, roster: Participants) -> Participants:
+    def restore_limit(self, connection: object, participants: Participants) -> Participants:
         """
         If the path is free, but this process has seen a persistent limit there, store that again. Return the
         list.
         """
-        if roster.snapshot.owner or not (limit := _limits.get(self._limit_key)):
-            return roster
-        roster = self._create(connection, limit)
-        if roster.limit == limit:
+        if participants.snapshot.owner or not (limit := _limits.get(self._limit_key)):
+            return participants
+        participants = self._create(connection, limit)
+        if participants.limit == limit:
             log_later(log, "semaphore.limit_restored", path=self.path, permits=limit)
-        return roster
+        return participants
 
     def remove_limit(self, connection: object) -> bool:
         """Delete the limit of a semaphore without members. Return whether the path has no limit now."""
@@ -255,11 +269,12 @@ class StoredParticipants:
         header = header_of(semaphore_rule(1, limit), is_kept=True)
         return self.join(connection, empty_entry, KEPT_US, semaphore_rule(1, None), header)
 
-    def queue_entries(self, connection: object, roster: Participants) -> list[QueueEntry]:
+    def queue_entries(self, connection: object, participants: Participants) -> list[QueueEntry]:
         """Return the members that have not expired, oldest first. Reads their descriptions from the store."""
-        owners = [member.owner for member in roster.members]
+        owners = [member.owner for member in participants.members]
         return queue_entries_of(
-            roster, self.participant_backend.descriptions(connection, self.path, owners) if owners else {}
+            participants,
+            self.participant_backend.descriptions(connection, self.path, owners) if owners else {},
         )
 
     def break_hold(self, connection: object, token: int, at_ms: int) -> bool:
@@ -290,13 +305,13 @@ def stored_participants_at(renewer: Renewer, path: str) -> StoredParticipants:
     return StoredParticipants(renewer.participant_backend, renewer.waiters, path, renewer.store.key)
 
 
-def queue_entries_of(roster: Participants, descriptions: Mapping[str, bytes]) -> list[QueueEntry]:
+def queue_entries_of(participants: Participants, descriptions: Mapping[str, bytes]) -> list[QueueEntry]:
     """
     Return the members that have not expired as entries for a listing, oldest first.
 
     The stored token is a holder's fencing token, and a waiter's sequence number.
     """
-    holders = roster.holders()
+    holders = participants.holders()
     return [
         QueueEntry(
             broken_owner(int(member.state.removeprefix(BROKEN))) if member.is_broken else member.owner,
@@ -304,12 +319,12 @@ def queue_entries_of(roster: Participants, descriptions: Mapping[str, bytes]) ->
             token=int(member.token) if member.owner in holders else 0,
             sequence=0 if member.owner in holders else int(member.token),
             kind=member.kind,
-            remaining_s=roster.remaining_s(member),
+            remaining_s=participants.remaining_s(member),
             weight=rule_of(member.demand).weight or 1,
-            limit=roster.limit,
+            limit=participants.limit,
         )
-        for member in roster.members
-        if roster.remaining_s(member) > 0
+        for member in participants.members
+        if participants.remaining_s(member) > 0
     ]
 
 
