@@ -106,9 +106,11 @@ def read_reservations(
 
     def request(name: str, keys: list[str]) -> _Request:
         kinds = others.get(name, ())
-        return [keys[0].replace("zkcoord:", f"zkcoord:{kind}", 1) for kind in kinds or [PLACES_KEY_KIND]], [
-            len(kinds)
+        lock_key = keys[0]
+        script_keys = [
+            lock_key.replace("zkcoord:", f"zkcoord:{kind}", 1) for kind in kinds or [PLACES_KEY_KIND]
         ]
+        return script_keys, [len(kinds)]
 
     replies = _run_for_each(connection, _PLACES, [*lines, *others], request)
     words = [word for queue_lock in lines for word in replies[queue_lock][1]]

@@ -26,10 +26,11 @@ _PORT = 26379
 #: The options that name the master.
 _NAMES = ("master_name", "service_name", "sentinelMasterId")
 
-#: Its groups are the scheme, login, hosts, path, query and fragment.
-_URL = re.compile(r"(\w+)\+sentinel://(?:([^/?#]*)@)?([^/?#]*)([^?#]*)(?:\?([^#]*))?(?:#(.*))?")
-#: Its groups are an IPv6 address, any other host, and the port.
-_HOST = re.compile(r"(?:\[([\da-fA-F:.]+)\]|([\w.-]+))(?::(\d{1,5}))?")
+_URL = re.compile(
+    r"(\w+)\+sentinel://(?:(?P<login>[^/?#]*)@)?(?P<hosts>[^/?#]*)(?P<path>[^?#]*)"
+    r"(?:\?(?P<query>[^#]*))?(?:#(?P<fragment>.*))?"
+)
+_HOST = re.compile(r"(?:\[(?P<ipv6>[\da-fA-F:.]+)\]|(?P<host>[\w.-]+))(?::(?P<port>\d{1,5}))?")
 
 #: The example that error messages show.
 _FORM = "redis+sentinel://host1:26379,host2:26379/mymaster/0"
@@ -74,8 +75,8 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         url_match = _URL.fullmatch(part)
         # An @ in the path, the fragment or an option's name suggests a password with characters that are not
         # escaped.
-        if url_match is None or "@" in url_match[4] + (url_match[6] or "") + re.sub(
-            "=[^&]*", "", url_match[5] or ""
+        if url_match is None or "@" in url_match["path"] + (url_match["fragment"] or "") + re.sub(
+            "=[^&]*", "", url_match["query"] or ""
         ):
             raise ConfigError(f"client is not a URL of Sentinel such as {_FORM}: {ESCAPE_HINT}")
         _, login, hosts, path, query, fragment = url_match.groups("")
@@ -152,6 +153,6 @@ def no_master_error(pool: Any) -> Exception:
 def _address(text: str) -> tuple[str, int]:
     """Parse a sentinel's host and optional port. Raises `ConfigError` if they are invalid."""
     host_match = _HOST.fullmatch(text)
-    if host_match is None or not 0 < int(host_match[3] or _PORT) < 65536:
+    if host_match is None or not 0 < int(host_match["port"] or _PORT) < 65536:
         raise ConfigError(f"the host or port of a sentinel is invalid: write {_FORM}; {ESCAPE_HINT}")
-    return host_match[1] or host_match[2], int(host_match[3] or _PORT)
+    return host_match["ipv6"] or host_match["host"], int(host_match["port"] or _PORT)

@@ -98,7 +98,9 @@ def rule_of(demand: str) -> Rule:
 
 def demand_of(rule: Rule) -> str:
     """Return the `Participant.demand` of a member with this rule: a number of permits, "w" or "r"."""
-    return str(rule.weight) if rule.weight else "w" if rule.marker in rule.blockers else "r"
+    if rule.weight:
+        return str(rule.weight)
+    return "w" if rule.marker in rule.blockers else "r"
 
 
 def join_pattern_of(rule: Rule) -> str:
@@ -143,7 +145,8 @@ def granted_participants(members: Iterable[Participant], limit: int | None) -> I
     for member in members:
         rule = rule_of(member.demand)
         permits_so_far += rule.weight
-        if not (permits_so_far <= limit if limit else markers_ahead.isdisjoint(rule.blockers)):
+        is_granted = permits_so_far <= limit if limit else markers_ahead.isdisjoint(rule.blockers)
+        if not is_granted:
             return
         yield member
         markers_ahead.add(rule.marker)

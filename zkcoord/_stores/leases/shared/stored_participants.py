@@ -168,7 +168,8 @@ class StoredParticipants:
             if owner not in self._waiters.by_id
         }
         edits = [ParticipantEdit(member.owner, member.text) for member in gone]
-        updated = self.apply_edits(connection, edits, KEPT_US * seen.has_persistent_limit, notified)
+        span_us = KEPT_US if seen.has_persistent_limit else 0
+        updated = self.apply_edits(connection, edits, span_us, notified)
         if updated.is_unused and self.participant_backend.delete_if_unchanged(
             connection, self.path, updated.snapshot.text, ()
         ):
@@ -227,9 +228,9 @@ class StoredParticipants:
             else:
                 # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as
                 # waiters.
-                above_new_limit = [*granted_participants(participants.members, participants.limit)][
-                    len([*granted_participants(participants.members, limit)]) :
-                ]
+                granted_before = [*granted_participants(participants.members, participants.limit)]
+                granted_after = [*granted_participants(participants.members, limit)]
+                above_new_limit = granted_before[len(granted_after) :]
                 edits = [_with_state(member, HOLDS) for member in above_new_limit if member.state == JOINED]
                 participants = self.apply_edits(
                     connection, [*edits, ParticipantEdit("", old_limit_text, new_limit_text)], KEPT_US
