@@ -95,6 +95,7 @@ class MemoryParticipantBackend:
         return 256
 
     def read(self, connection: MemoryConnection, name: str) -> ParticipantsSnapshot:
+        """Return what the path has now."""
         with _request(connection, "look"):
             return _snapshot(connection.store, name)
 

@@ -73,6 +73,7 @@ class _Sentinels:
         return master
 
     def discover_slaves(self, service_name: str) -> Any:
+        """Ask the sentinels for the addresses of the master's replicas."""
         return self._search().discover_slaves(service_name)
 
     def _copy_of(self, client: Any) -> Any:

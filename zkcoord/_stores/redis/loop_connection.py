@@ -101,6 +101,9 @@ class RedisLoopConnection:
         self._send(self._call_of(self._connection, question), tag, "EVALSHA")
 
     def _send(self, call: ScriptRequest, tag: object, command: str) -> None:
+        """
+        Queue a call for the next `flush`, and remember it for its reply. `command` is "EVAL" or "EVALSHA".
+        """
         self._calls.append((call, tag))
         self._unsent.append(call.packed(self._connection, command))
 

@@ -187,6 +187,7 @@ class RedisParticipantBackend:
         return 256  # the server serves nobody else while a script runs
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
+        """Return what the path has now, with the server's time."""
         return _snapshot(_run(connection, _SNAPSHOT, name))
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
@@ -198,6 +199,7 @@ class RedisParticipantBackend:
         return dict(zip(owners, _run(connection, _DESCRIPTIONS, name, *owners), strict=True))
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
+        """Send each waiter in `tokens` its id and token, if its process listens."""
         _run(connection, _NOTIFY, name, _lines(connection, tokens))
 
 
