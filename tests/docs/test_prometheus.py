@@ -49,7 +49,7 @@ class Scraper:
         )
         reservations = paused, LockRow("/f", "reservation", 1, 0, None, None, None, (rate_limit,))
         more = {
-            "backlogs": backlogs,
+            "queue_counts": backlogs,
             "reservations": reservations,
             "partitioners": (ShardOwnership("/e", 2, ()),),
         }
