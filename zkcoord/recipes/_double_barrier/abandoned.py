@@ -1,7 +1,9 @@
 """
-Removes the persistent ticket of a member whose `leave` was interrupted, in the background.
+Cleans up, in the background, after a member of a double barrier whose `leave` was interrupted.
 
-Its wish to leave still counts, so it first goes into the record. If that fails, the next round deletes the ticket.
+In a large barrier, a member announces that it wants to leave the current round by a persistent child znode, its
+*ticket*. That wish must still count after the interruption. So it is first copied into the *record*, the data of the
+barrier's znode, and then the ticket is deleted. If that fails, the next round deletes the ticket.
 """
 
 import sys
@@ -17,24 +19,28 @@ from zkcoord.znodes import Client, Record
 
 
 def remove_leave_node_later(record: Record, prefix: str, me: str, client: Client) -> None:
-    """Start to remove the child whose name is `prefix` and the id `me`. Does not block."""
+    """
+    Start a thread that records and deletes the ticket of the member with the id `me`. Does not block.
+
+    The ticket's name is `prefix` and the id. Errors of zkcoord are ignored.
+    """
 
     def remove() -> None:
         with suppress(ZkCoordError):
             while True:
-                found = znodes.get(record.path, client=client)
-                fields = record.found(found)
+                barrier_node = znodes.get(record.path, client=client)
+                fields = record.found(barrier_node)
                 if not fields:
                     break
                 state = BarrierState.from_fields(fields)
                 if not state.round_of(me) or me in state.left:
                     break
-                leaving = ids_in(znodes.children(record.path, client=client) or (), prefix)
-                if me not in leaving:
+                leaver_ids = ids_in(znodes.children(record.path, client=client) or (), prefix)
+                if me not in leaver_ids:
                     return
-                # With all leavers, since hundreds may be cancelled together.
-                data = record.encode(**vars(state.with_leavers(leaving)))
-                znodes.replace(record.path, found, data, client=client)
+                # Record all leavers in one write, since hundreds may be cancelled together.
+                data = record.encode(**vars(state.with_leavers(leaver_ids)))
+                znodes.replace(record.path, barrier_node, data, client=client)
             znodes.delete(f"{record.path}/{prefix}{me}", client=client)
 
     with suppress(ZkCoordError):

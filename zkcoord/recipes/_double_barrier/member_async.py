@@ -1,4 +1,13 @@
-"""What a member of a double barrier does in any protocol: keep its znode, read and write the record, and retry."""
+"""
+What a member of a double barrier does in either protocol: keep its znode, read and write the record, and retry.
+
+A *member* is one participant, and has an ephemeral child of the barrier's znode while it is alive. In a *round*, a
+fixed number of members enter together, and later leave together. Rounds are numbered from 1. A round is *broken* if
+a member dies in it, or times out while leaving. The *record* is the data of the barrier's znode: a `BarrierState`.
+
+A *protocol* is the way in which members announce that they want to enter or leave: in the record, or by further
+znodes.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
@@ -13,16 +22,21 @@ from zkcoord.recipes._double_barrier.rounds import BarrierState, FinishedRound
 from zkcoord.recipes.errors import BarrierBrokenError, CountMismatchError
 from zkcoord.znodes import Client, Deadline, Record, Znode
 
-#: Seconds to wait for the answer to each request of a member that gives up.
+#: Seconds to wait for the reply to each request of a member that gives up or cleans up.
 GIVE_UP_TIMEOUT_S = 1.0
 
-#: Before a member's id, the name of the ephemeral child that exists while it is alive.
+#: The name of a member's ephemeral znode is this prefix and the member's id.
 ALIVE_PREFIX = "m-"
 
 
 class AsyncBarrierMember(ABC):
     """
-    The requests of the member whose znode is `node`. Each subclass is a protocol.
+    Sends the requests of one member. Each subclass is a protocol.
+
+    Args:
+        record: the path and the format of the barrier's record.
+        count: the number of members in a round.
+        node: the full path of this member's ephemeral znode.
 
     Attributes:
         has_joined: whether `enter` has seen this member counted for the next round.
@@ -34,20 +48,27 @@ class AsyncBarrierMember(ABC):
         self._node = node
         self._client = client
         self._path = record.path
+        # This member's id.
         self._me = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
         self.has_joined = False
 
     async def enter(self, deadline: Deadline) -> int:
-        """Wait until a round begins with this member, and return its number; 0 if it has withdrawn instead."""
+        """
+        Wait until a round begins with this member, and return its number. At the deadline, withdraw and return 0.
+
+        Raises:
+            BarrierBrokenError: the member's round has begun, and is broken already.
+            CountMismatchError: the record has another number of members.
+        """
         # The znodes of this process's failed attempts may outlast them, until they are deleted in the background.
-        failed = ids_in(discarded.copy(), f"{self._path}/{ALIVE_PREFIX}")
-        number = await _retry_async(partial(self._wait_to_enter, failed), deadline)
+        failed_ids = ids_in(discarded.copy(), f"{self._path}/{ALIVE_PREFIX}")
+        number = await _retry_async(partial(self._wait_to_enter, failed_ids), deadline)
         return number or await self._withdraw()
 
     async def leave(self, number: int, deadline: Deadline) -> FinishedRound:
-        """Wait until round `number` has ended, and return how. At the deadline, break it."""
-        past = await _retry_async(partial(self._wait_to_leave, number), deadline)
-        return past or await self._break(number)
+        """Wait until round `number` has ended, and return its outcome. At the deadline, break the round."""
+        outcome = await _retry_async(partial(self._wait_to_leave, number), deadline)
+        return outcome or await self._break(number)
 
     async def remove(self) -> None:
         """Delete this member's znodes, after it has withdrawn or its round has ended."""
@@ -58,8 +79,12 @@ class AsyncBarrierMember(ABC):
         discard(self._node, self._client)
 
     @abstractmethod
-    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
-        """Return the number of this member's round, None at the deadline. The members in `failed` count as dead."""
+    async def _wait_to_enter(self, failed_ids: Set[str], deadline: Deadline) -> int | None:
+        """
+        Announce the wish to enter, and wait. Return the number of this member's round; None at the deadline.
+
+        The members in `failed_ids` count as dead, although their znodes may still exist.
+        """
 
     @abstractmethod
     async def _withdraw(self) -> int:
@@ -67,24 +92,34 @@ class AsyncBarrierMember(ABC):
 
     @abstractmethod
     async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
-        """Return how the round has ended, None at the deadline."""
+        """Announce the wish to leave round `number`, and wait. Return the round's outcome; None at the deadline."""
 
     @abstractmethod
     async def _break(self, number: int) -> FinishedRound:
         """End the round now unless it has ended, and return its outcome."""
 
-    async def _is_present(self, found: Znode | None, own: Znode | None, deadline: Deadline) -> bool:
-        """Return whether this member has a znode in the current session. If not, create one; the caller reads again."""
-        if own is None:
-            if not (found and found.data):
-                await self._write(found, BarrierState(self._count), deadline)
+    async def _is_present(
+        self, barrier_node: Znode | None, member_node: Znode | None, deadline: Deadline
+    ) -> bool:
+        """
+        Return whether this member has a znode in the current session. If not, create one; the caller then reads
+        again.
+
+        The arguments are the barrier's znode and this member's, as last read; None if missing. A missing record is
+        written first.
+        """
+        if member_node is None:
+            if not (barrier_node and barrier_node.data):
+                await self._write(barrier_node, BarrierState(self._count), deadline)
             await znodes.create_async(self._node, ephemeral=True, client=self._client, timeout=deadline)
             return False
-        if own.stat.ephemeralOwner == Coordinator.of(self._client).session_id:
+        if member_node.stat.ephemeralOwner == Coordinator.of(self._client).session_id:
             return True
 
         def renew(writes: TransactionRequest) -> None:
-            """The znode's session was given up. Its expiry would look like this member's death."""
+            """
+            Replace the znode of a session that was given up, whose expiry would look like this member's death.
+            """
             writes.delete(self._node)
             writes.create(self._node, ephemeral=True)
 
@@ -92,24 +127,36 @@ class AsyncBarrierMember(ABC):
         return False
 
     def _round_in(self, state: BarrierState) -> int:
-        """Return the number of the round that has begun with this member, else 0. Raise if it is broken already."""
-        if past := state.broken_round_of(self._me):
-            raise BarrierBrokenError(self._path, past.missing)
+        """
+        Return the number of the round that has begun with this member; 0 if there is none.
+
+        Raises:
+            BarrierBrokenError: that round is broken already.
+        """
+        if broken_round := state.broken_round_of(self._me):
+            raise BarrierBrokenError(self._path, broken_round.missing)
         return state.round_of(self._me)
 
-    def _decode(self, found: Znode | None) -> BarrierState:
-        state = BarrierState.from_fields(self._record.found(found) or vars(BarrierState(self._count)))
+    def _decode(self, barrier_node: Znode | None) -> BarrierState:
+        """
+        Return the state in the barrier's znode; the initial state if it has no record.
+
+        Raises:
+            CountMismatchError: the record has another number of members.
+        """
+        state = BarrierState.from_fields(self._record.found(barrier_node) or vars(BarrierState(self._count)))
         if state.count != self._count:
             raise CountMismatchError(self._path, self._count, state.count, "members")
         return state
 
-    async def _write(self, found: Znode | None, state: BarrierState, deadline: Deadline) -> None:
+    async def _write(self, barrier_node: Znode | None, state: BarrierState, deadline: Deadline) -> None:
+        """Write `state` into the record, unless the barrier's znode has changed since `barrier_node` was read."""
         data = self._record.encode(**vars(state))
-        await znodes.replace_async(self._path, found, data, client=self._client, timeout=deadline)
+        await znodes.replace_async(self._path, barrier_node, data, client=self._client, timeout=deadline)
 
 
 async def _retry_async[T](wait: Callable[[Deadline], Awaitable[T]], deadline: Deadline) -> T | None:
-    """Return the result of `wait`, which starts over after a lost connection; None at the deadline."""
+    """Call `wait` until it has a result, also after a lost connection. Return that result; None at the deadline."""
     while not deadline.is_over:
         try:
             if result := await wait(deadline):
@@ -124,7 +171,7 @@ async def _retry_async[T](wait: Callable[[Deadline], Awaitable[T]], deadline: De
 
 @contextmanager
 def ignoring_lost_reply() -> Iterator[None]:
-    """Go on if a write gets no answer. The caller's next read shows whether it was applied, or fails, too."""
+    """Continue if a write gets no reply. The caller's next read shows whether it was applied, or fails, too."""
     try:
         yield
     except ConnectionLostError as error:

@@ -1,18 +1,24 @@
 """
-Tickets: each member of a double barrier creates a child, and the last one writes the record for all.
+The protocol for large double barriers: each member creates a child znode, and the last one writes the record for
+all.
 
-The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails if
-one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
+A *member* is one participant, and has the ephemeral child ``m-ID`` while it is alive. In a *round*, a fixed number
+of members enter together, and later leave together. A round is *broken* if a member dies in it, or times out while
+leaving. The *record* is the data of the barrier's znode, and says which round has begun with whom, and how earlier
+ones ended. A *ticket* is a child by which a member announces that it wants to enter or to leave.
 
-A ticket can be left behind. Without DELETE, each ``enter`` leaves one until its session ends. If a member dies in
-``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with tickets begins or
-ends.
+The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails
+if one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
 
-A surplus member keeps its ticket for a later round, so that faster ones cannot starve it. If it dies, a round can
-begin with it until its session expires, and then fails.
+A ticket can be left behind. Without the permission DELETE, each ``enter`` leaves one until its session ends. If a
+member dies in ``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with
+tickets begins or ends.
 
-Only one leaver watches all the others. If it hangs or is disconnected, they notice a death when its session expires,
-or after 30 s at most.
+A member for which the round has no room keeps its ticket for a later round, so that faster ones cannot starve it.
+If it dies, a round can begin with it until its session expires, and then fails.
+
+Only one leaver watches all the others. If it hangs or is disconnected, they notice a death when its session
+expires, or after 30 s at most.
 """
 
 from collections.abc import Collection, Set
@@ -37,8 +43,9 @@ from zkcoord.recipes._double_barrier.record_protocol_async import AsyncRecordPro
 from zkcoord.recipes._double_barrier.rounds import BarrierState, FinishedRound
 from zkcoord.znodes import Deadline, Znode
 
-#: Before a member's id, the names of its tickets.
+#: The name of a ticket to enter is this prefix and the member's id.
 ENTERS = "e-"
+#: The same for a ticket to leave.
 LEAVES = "l-"
 
 #: Seconds after which a waiter reads again without an event: the member that should write the record may hang.
@@ -54,6 +61,7 @@ class BarrierChildren(NamedTuple):
 
     @classmethod
     def of(cls, names: list[str]) -> BarrierChildren:
+        """Sort the names of the barrier's children by their prefixes."""
         return cls(ids_in(names, ALIVE_PREFIX), ids_in(names, ENTERS), ids_in(names, LEAVES))
 
 
@@ -63,13 +71,19 @@ class AsyncFallbackMember(AsyncRecordProtocolMember):
     async def _state_after_leave(
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
+        """
+        Return the state to write for this member's wish to leave, counting the tickets too; None if it must wait.
+        """
         names = children
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
-            # A tree is not read at one instant, so it may lack the ticket of a member that it shows as dead.
+            # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
             names = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
         return await super()._state_after_leave(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
 
     async def _state_after_break(self, state: BarrierState) -> BarrierState:
+        """
+        Return the state that ends the round after this member's timeout. Members with a ticket count as leavers.
+        """
         names = await znodes.children_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
         return state.after_break_by_node(self._me, ids_in(names or (), LEAVES))
 
@@ -78,17 +92,28 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
     """A member that creates tickets. It writes the record only to begin or end a round."""
 
     async def enter(self, deadline: Deadline) -> int:
+        """
+        Wait until a round begins with this member, and return its number. At the deadline, withdraw and return 0.
+
+        If an ACL forbids tickets, the member writes itself into the record instead.
+        """
         try:
             return await super().enter(deadline)
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
-        member = self._without_tickets()
-        number = await member.enter(deadline)
-        self.has_joined |= member.has_joined
+        fallback = self._without_tickets()
+        number = await fallback.enter(deadline)
+        self.has_joined |= fallback.has_joined
         return number or await self._withdraw()  # it has a ticket if the ACL was changed while it waited
 
     async def leave(self, number: int, deadline: Deadline) -> FinishedRound:
+        """
+        Wait until round `number` has ended, and return its outcome. At the deadline, break the round.
+
+        If an ACL forbids tickets, the member writes itself into the record instead. After an error or an
+        interruption, its ticket is removed in the background.
+        """
         try:
             try:
                 return await super().leave(number, deadline)
@@ -101,6 +126,9 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
             raise
 
     async def remove(self) -> None:
+        """
+        Delete this member's ticket to leave and its ephemeral znode, after it has withdrawn or its round has ended.
+        """
         ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
         try:
             await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
@@ -110,29 +138,36 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         await super().remove()
 
     def give_up(self) -> None:
+        """Delete this member's ephemeral znode and its ticket to enter, in the background."""
         super().give_up()
         discard(self._child(ENTERS), self._client)
 
-    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
+    async def _wait_to_enter(self, failed_ids: Set[str], deadline: Deadline) -> int | None:
+        """
+        Create a ticket to enter and wait, or begin the round if enough members have come.
+
+        Return the number of this member's round; None at the deadline. The members in `failed_ids` count as dead.
+        """
         with closing(AsyncWatches(self._client, deadline)) as watches:
             while not deadline.is_over:
-                found, own = await watches.get(self._path, self._node)
-                state = self._decode(found)
-                if not await self._is_present(found, own, deadline) or found is None:
+                barrier_node, member_node = await watches.get(self._path, self._node)
+                state = self._decode(barrier_node)
+                if not await self._is_present(barrier_node, member_node, deadline) or barrier_node is None:
                     continue
                 if number := self._round_in(state):
                     return number
                 children = await self._list(deadline)
-                if await watches.wait(0):  # saves most of a crowd a large write that would fail
+                # If a watch has fired, read again. That saves most of a crowd a large write that would fail.
+                if await watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)
-                alive = children.alive - failed
-                if new := state.after_enter_by_node(self._me, alive, children.entering):
-                    await self._write_for_all(found, new, children, deadline)
+                alive = children.alive - failed_ids
+                if new_state := state.after_enter_by_node(self._me, alive, children.entering):
+                    await self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._me not in children.entering:
-                    await self._create_ticket(ENTERS, found, deadline)
+                    await self._create_ticket(ENTERS, barrier_node, deadline)
                 elif state.inside:
-                    # It waits for the next round, and has to end this one if all its members die.
+                    # This member waits for the next round, and has to end the current one if all its members die.
                     await self._wait_for(self._child(ALIVE_PREFIX, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
@@ -141,56 +176,67 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         return None
 
     async def _withdraw(self) -> int:
+        """Delete the ticket to enter, and return 0. If a round has begun with this member, return its number."""
         ticket = self._child(ENTERS)
         while True:
             # In this order: once the ticket is gone, the record shows whether a round has used it.
-            unused, found = await znodes.get_many_async(
+            ticket_node, barrier_node = await znodes.get_many_async(
                 [ticket, self._path], client=self._client, timeout=GIVE_UP_TIMEOUT_S
             )
-            if unused is None:
-                return self._decode(found).round_of(self._me)
+            if ticket_node is None:
+                return self._decode(barrier_node).round_of(self._me)
             with ignoring_lost_reply():
                 await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
 
     async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
+        """
+        Create a ticket to leave and wait, or end the round if all have a ticket or a member has died.
+
+        Return the outcome of round `number`; None at the deadline.
+        """
         with closing(AsyncWatches(self._client, deadline)) as watches:
             while not deadline.is_over:
-                (found,) = await watches.get(self._path)
-                state = self._decode(found)
-                if past := state.outcome(number, self._me):
-                    return past
-                assert found, "without a record, every round has ended"
+                (barrier_node,) = await watches.get(self._path)
+                state = self._decode(barrier_node)
+                if outcome := state.outcome(number, self._me):
+                    return outcome
+                assert barrier_node, "without a record, every round has ended"
                 children = await self._list(deadline)
-                if await watches.wait(0):
+                if await watches.wait(0):  # a watch has fired, so the state is outdated
                     continue
-                if new := state.after_leave_by_node(self._me, children.alive, children.leaving):
-                    await self._write_for_all(found, new, children, deadline)
+                if new_state := state.after_leave_by_node(self._me, children.alive, children.leaving):
+                    await self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._me not in children.leaving:
-                    await self._create_ticket(LEAVES, found, deadline)
-                elif before := state.leaver_before(self._me, children.alive, children.leaving):
-                    await self._wait_for(self._child(ALIVE_PREFIX, before), watches)
+                    await self._create_ticket(LEAVES, barrier_node, deadline)
+                elif previous_leaver := state.leaver_before(self._me, children.alive, children.leaving):
+                    await self._wait_for(self._child(ALIVE_PREFIX, previous_leaver), watches)
                 elif children == BarrierChildren.of(await watches.children(self._path)):
                     await watches.wait(RECHECK_S)  # the first leaver watches for deaths
         return None
 
     async def _break(self, number: int) -> FinishedRound:
+        """
+        End round `number` now, unless it has ended, and return its outcome. It is broken unless all want to leave.
+        """
         while True:
-            found = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
-            state = self._decode(found)
-            if past := state.outcome(number, self._me):
-                return past
-            assert found, "without a record, every round has ended"
+            barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+            state = self._decode(barrier_node)
+            if outcome := state.outcome(number, self._me):
+                return outcome
+            assert barrier_node, "without a record, every round has ended"
             children = await self._list(Deadline(GIVE_UP_TIMEOUT_S))
-            new = state.after_break_by_node(self._me, children.leaving)
+            new_state = state.after_break_by_node(self._me, children.leaving)
             # Hundreds may time out together, so keep the write small: the living delete their own tickets.
             children = children._replace(leaving=children.leaving - children.alive)
             with ignoring_lost_reply():
-                await self._write_for_all(found, new, children, Deadline(GIVE_UP_TIMEOUT_S))
+                await self._write_for_all(barrier_node, new_state, children, Deadline(GIVE_UP_TIMEOUT_S))
 
     def _without_tickets(self) -> AsyncFallbackMember:
+        """Return this member as one that writes itself into the record."""
         return AsyncFallbackMember(self._record, self._count, self._node, self._client)
 
     def _child(self, prefix: str, member: str = "") -> str:
+        """Return the path of a member's child with this prefix; by default, that of this member."""
         return f"{self._path}/{prefix}{member or self._me}"
 
     async def _list(self, deadline: Deadline) -> BarrierChildren:
@@ -199,14 +245,20 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         )
 
     async def _wait_for(self, child: str, watches: AsyncWatches) -> None:
-        """Wait until a child is gone, or one of the other watches fires."""
+        """
+        Wait until the znode at the path `child` changes or is gone, another watch fires, or it is time to recheck.
+        """
         if await watches.get(child) != [None]:
             await watches.wait(RECHECK_S)
 
-    async def _create_ticket(self, prefix: str, found: Znode, deadline: Deadline) -> None:
+    async def _create_ticket(self, prefix: str, barrier_node: Znode, deadline: Deadline) -> None:
+        """
+        Create this member's ticket with `prefix`, unless the record has changed since `barrier_node` was read.
+        """
+
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.
-            writes.check(self._path, found.stat.version)
+            writes.check(self._path, barrier_node.stat.version)
             ticket = self._child(prefix)
             # The delete fails without the permission, so no ticket is made that could not be withdrawn.
             writes.create(ticket)
@@ -216,13 +268,17 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         await znodes.transaction_async(create, client=self._client, timeout=deadline)
 
     async def _write_for_all(
-        self, found: Znode, new: BarrierState, children: BarrierChildren, deadline: Deadline
+        self, barrier_node: Znode, new_state: BarrierState, children: BarrierChildren, deadline: Deadline
     ) -> None:
-        """Begin or end a round, and delete the used tickets. Do nothing if the record or one of these has changed."""
+        """
+        Write the state that begins or ends a round, and delete the used tickets, in one transaction.
+
+        Do nothing if the record has changed since `barrier_node` was read, or one of those tickets is gone.
+        """
 
         def write(writes: TransactionRequest) -> None:
-            writes.set_data(self._path, self._record.encode(**vars(new)), found.stat.version)
-            for member in children.entering & {*new.members}:
+            writes.set_data(self._path, self._record.encode(**vars(new_state)), barrier_node.stat.version)
+            for member in children.entering & {*new_state.members}:
                 writes.delete(self._child(ENTERS, member))
             for member in children.leaving:  # also those that dead members of earlier rounds have left behind
                 writes.delete(self._child(LEAVES, member))

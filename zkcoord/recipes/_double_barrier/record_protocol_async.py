@@ -1,7 +1,13 @@
 """
-The roll call: each member of a double barrier writes itself into the record, and watches it and all children.
+The protocol for small double barriers: each member writes itself into the record, and watches it and all children.
 
-Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the members.
+A *member* is one participant, and has an ephemeral child of the barrier's znode while it is alive. In a *round*, a
+fixed number of members enter together, and later leave together. A round is *broken* if a member dies in it, or
+times out while leaving. The *record* is the data of the barrier's znode: a `BarrierState`, whose methods return the
+next state to write. A write does nothing if the record has changed since it was read.
+
+Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the
+members.
 """
 
 from collections.abc import Collection, Set
@@ -23,63 +29,82 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
     """A member that writes itself into the record."""
 
     def _trees(self, deadline: Deadline) -> closing[AsyncFollower]:
-        """A member that an ACL hides cannot be watched, so it counts as absent, and the round fails for all."""
+        """
+        Return an iterator that yields the barrier's *tree* now and after each change, until the deadline.
+
+        A tree has the barrier's znode under "", and each child under its name. A member that an ACL hides cannot be
+        watched, so it counts as absent, and the round fails for all.
+        """
         return closing(
             znodes.follow_async(
                 self._path, "tree", client=self._client, timeout=deadline, skip_unreadable=True
             )
         )
 
-    async def _wait_to_enter(self, failed: Set[str], deadline: Deadline) -> int | None:
+    async def _wait_to_enter(self, failed_ids: Set[str], deadline: Deadline) -> int | None:
+        """
+        Add this member to the record, and wait until its round begins. Return the number; None at the deadline.
+
+        The members in `failed_ids` count as dead.
+        """
         with self._trees(deadline) as trees:
             async for tree in trees:
-                found, own = (tree[""], tree.get(ALIVE_PREFIX + self._me)) if tree else (None, None)
-                state = self._decode(found)
-                if not await self._is_present(found, own, deadline):
+                barrier_node, member_node = (
+                    (tree[""], tree.get(ALIVE_PREFIX + self._me)) if tree else (None, None)
+                )
+                state = self._decode(barrier_node)
+                if not await self._is_present(barrier_node, member_node, deadline):
                     continue
                 self.has_joined |= self._me in state.members
                 if number := self._round_in(state):
                     return number
-                if new := state.after_enter(self._me, ids_in(tree, ALIVE_PREFIX) - failed):
-                    await self._write(found, new, deadline)
+                if new_state := state.after_enter(self._me, ids_in(tree, ALIVE_PREFIX) - failed_ids):
+                    await self._write(barrier_node, new_state, deadline)
         return None
 
     async def _withdraw(self) -> int:
+        """
+        Remove this member from the record, and return 0. If a round has begun with it, return that round's number.
+        """
         while True:
-            found = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
-            state = self._decode(found)
-            if (new := state.after_withdraw(self._me)) is None:
+            barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+            state = self._decode(barrier_node)
+            if (new_state := state.after_withdraw(self._me)) is None:
                 return state.round_of(self._me)
             with ignoring_lost_reply():
-                await self._write(found, new, Deadline(GIVE_UP_TIMEOUT_S))
+                await self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
     async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
+        """
+        Record the wish to leave, and wait until round `number` ends. Return its outcome; None at the deadline.
+        """
         with self._trees(deadline) as trees:
             async for tree in trees:
-                found = tree and tree[""]
-                state = self._decode(found)
-                if past := state.outcome(number, self._me):
-                    return past
-                if new := await self._state_after_leave(state, tree, deadline):
-                    await self._write(found, new, deadline)
+                barrier_node = tree and tree[""]
+                state = self._decode(barrier_node)
+                if outcome := state.outcome(number, self._me):
+                    return outcome
+                if new_state := await self._state_after_leave(state, tree, deadline):
+                    await self._write(barrier_node, new_state, deadline)
         return None
 
     async def _break(self, number: int) -> FinishedRound:
+        """End round `number` now, unless it has ended, and return its outcome."""
         while True:
-            found = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
-            state = self._decode(found)
-            if past := state.outcome(number, self._me):
-                return past
-            new = await self._state_after_break(state)
+            barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
+            state = self._decode(barrier_node)
+            if outcome := state.outcome(number, self._me):
+                return outcome
+            new_state = await self._state_after_break(state)
             with ignoring_lost_reply():
-                await self._write(found, new, Deadline(GIVE_UP_TIMEOUT_S))
+                await self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
     async def _state_after_leave(
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
-        """Return the state after this member has asked to leave; None = wait."""
+        """Return the state to write for this member's wish to leave; None if it only has to wait."""
         return state.after_leave(self._me, ids_in(children, ALIVE_PREFIX))
 
     async def _state_after_break(self, state: BarrierState) -> BarrierState:
-        """Return the state after this member has waited too long."""
+        """Return the state that ends the round, after this member has waited too long to leave."""
         return state.after_break(self._me)

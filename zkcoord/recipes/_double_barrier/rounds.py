@@ -1,17 +1,36 @@
-"""The record of a double barrier, and the rules by which it changes. No I/O."""
+"""
+The state of a double barrier, and the rules by which it changes. No I/O.
+
+In a *round*, a fixed number of *members* enter together, and later leave together. A round is *broken* if a member dies
+in it, or times out while leaving. The state is stored as the *record*, the data of the barrier's znode.
+
+In a small barrier, each member writes its wish to enter or leave into the record. In a large one, it creates a child
+znode instead, its *ticket*, and the record changes only when a round begins or ends. The methods ``…_by_node`` are for
+that case.
+
+Members are named by their ids. `me` is the calling member, `alive` has the members whose ephemeral znodes exist, and
+`tickets` has those with a ticket. Each method ``after_…`` returns the state that the caller should write.
+"""
 
 from collections.abc import Collection, Set
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, NamedTuple
 
-#: Limits of what one znode has to hold: members of a round, and earlier rounds that late members may ask for.
+#: The most members of a round. One znode has to hold their ids.
 MAX_MEMBERS = 500
+#: How many finished rounds the record keeps, for members that read their outcome late.
 REMEMBERED = 8
 
 
 class FinishedRound(NamedTuple):
-    """An earlier round. `missing` are the members that broke it; empty if all have left."""
+    """
+    The outcome of a round.
+
+    Attributes:
+        missing: the members that broke the round; empty if all have left.
+        members: all members of a broken round; empty if it was not broken.
+    """
 
     round: int
     missing: tuple[str, ...]
@@ -22,18 +41,19 @@ class FinishedRound(NamedTuple):
 class BarrierState:
     """The data of a double barrier's znode. Each write checks the version, so all members read the same outcome."""
 
-    count: int  # members of a round
+    count: int  # the number of members in a round
     round: int = 1  # number of the current round
     inside: bool = False  # whether all members have entered
-    members: tuple[str, ...] = ()  # have come to enter
-    left: tuple[str, ...] = ()  # want to leave
+    members: tuple[str, ...] = ()  # the members that wait to enter, or have entered
+    left: tuple[str, ...] = ()  # the members that want to leave
     past: tuple[FinishedRound, ...] = ()  # earlier rounds, the newest first
 
     @classmethod
     def from_fields(cls, fields: dict[str, Any]) -> BarrierState:
         """Return the state in a record's fields."""
         past = tuple(
-            FinishedRound(number, tuple(missing), tuple(all)) for number, missing, all in fields["past"]
+            FinishedRound(number, tuple(missing), tuple(round_members))
+            for number, missing, round_members in fields["past"]
         )
         members = tuple(fields["members"])
         left = tuple(fields["left"])
@@ -44,7 +64,11 @@ class BarrierState:
         return self.round if self.inside and me in self.members else 0
 
     def outcome(self, number: int, me: str) -> FinishedRound | None:
-        """Return how this member's round ended, None if it has not. A round that is no longer listed is broken."""
+        """
+        Return the outcome of round `number`; None if this member is still in it.
+
+        A round that the record no longer lists counts as broken, by the unknown member "?".
+        """
         if self.round_of(me) == number:
             return None
         return next((past for past in self.past if past.round == number), FinishedRound(number, ("?",)))
@@ -54,12 +78,17 @@ class BarrierState:
         return next((past for past in self.past if me in past.members), None)
 
     def after_round_end(self, missing: tuple[str, ...]) -> BarrierState:
-        """End the round, and start the next one."""
+        """Return the state that begins the next round. The current one is broken if any members are `missing`."""
         past = (FinishedRound(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
         return BarrierState(self.count, self.round + 1, past=past)
 
     def after_enter(self, me: str, alive: Set[str]) -> BarrierState | None:
-        """Add this member, and drop dead ones; None = wait. If all have come, all are inside."""
+        """
+        Return the state with this member added and dead ones dropped; None if it only has to wait.
+
+        The round begins if that makes it full. While a round runs, nobody is added, but the round is ended if all its
+        members have died.
+        """
         if self.inside and not alive & {*self.members}:  # all have died, so none would end this round
             return self.after_round_end(tuple(member for member in self.members if member not in self.left))
         members = tuple(member for member in self.members if member in alive or member == me)
@@ -69,12 +98,16 @@ class BarrierState:
         return replace(self, members=members, inside=len(members) == self.count)
 
     def after_withdraw(self, me: str) -> BarrierState | None:
-        """Remove this member; None if it is not listed, or all have entered."""
+        """Return the state without this member; None if it is not listed, or the round has begun."""
         members = tuple(member for member in self.members if member != me)
         return None if self.inside or members == self.members else replace(self, members=members)
 
     def after_leave(self, me: str, alive: Collection[str]) -> BarrierState | None:
-        """Let this member leave; None = wait. The last one ends the round; a member that died inside breaks it."""
+        """
+        Return the state in which this member wants to leave; None if that is recorded, and it only has to wait.
+
+        The last leaver ends the round. If a member has died without asking to leave, the round ends as broken.
+        """
         left = self.left if me in self.left else (*self.left, me)
         dead = tuple(member for member in self.members if member not in alive and member not in left)
         if dead or len(left) == len(self.members):
@@ -82,14 +115,19 @@ class BarrierState:
         return None if me in self.left else replace(self, left=left)
 
     def after_break(self, me: str) -> BarrierState:
-        """Break the round: this member has waited too long for those that have not left."""
+        """Return the state that breaks the round, because this member has waited too long for the others to leave."""
         left = {*self.left, me}
         return self.after_round_end(tuple(member for member in self.members if member not in left) or (me,))
 
-    # With tickets, the record changes only when a round begins or ends. `tickets` are the ids of their owners.
+    # --- with tickets
 
     def after_enter_by_node(self, me: str, alive: Set[str], tickets: Set[str]) -> BarrierState | None:
-        """As `after_enter`, but None unless a round begins or ends. Members in the record come first, then this one."""
+        """
+        Return the state that begins a round, if enough living members have come; None if this member must wait.
+
+        Members in the record come first, then this one, and then those with a ticket to enter. While a round runs,
+        return the state that ends it if all its members have died, and otherwise None.
+        """
         if self.inside:
             return self.after_enter(me, alive)
         members = (*(member for member in self.members if member in alive), me)
@@ -102,19 +140,27 @@ class BarrierState:
         return replace(self, members=(*members, *drawn), inside=True)
 
     def after_leave_by_node(self, me: str, alive: Set[str], tickets: Set[str]) -> BarrierState | None:
-        """As `after_leave`, but None unless the round ends."""
+        """Return the state that ends the round, if all want to leave or one has died inside; otherwise None."""
         return self.with_leavers(tickets | {me}).after_leave(me, alive)
 
     def after_break_by_node(self, me: str, tickets: Set[str]) -> BarrierState:
-        """As `after_break`. But if all have asked to leave, only the write was missing, and the round succeeds."""
+        """
+        Return the state that breaks the round, because this member has waited too long for the others to leave.
+
+        But if all have asked to leave, only the last write was missing, and the round succeeds.
+        """
         state = self.with_leavers(tickets)
         return state.after_round_end(()) if len(state.left) == len(state.members) else state.after_break(me)
 
     def with_leavers(self, tickets: Set[str]) -> BarrierState:
-        """Add the members with a ticket to leave to `left`."""
+        """Return the state in which `left` also has the round's members with a ticket to leave."""
         left = tickets | {*self.left}
         return replace(self, left=tuple(member for member in self.members if member in left))
 
     def leaver_before(self, me: str, alive: Set[str], tickets: Set[str]) -> str | None:
-        """Return the living leaver with the next lower id; None for the first one, which watches all members."""
+        """
+        Return the living leaver with the next lower id, which this member watches.
+
+        Return None if this member is the first leaver, which watches all members.
+        """
         return max((member for member in alive & tickets & {*self.members} if member < me), default=None)

@@ -1,1 +1,1 @@
-"""The parts of a partitioner: `offers` has the rule for failing shards, and `election` runs for one shard."""
+"""The parts of `Partitioner`: `election` elects one shard's leader, and `offers` chooses who helps failing shards."""

@@ -1,4 +1,13 @@
-"""The election for one shard of a partitioner. It knows whether the shard is failing here; see `offers`."""
+"""
+The leader election for one shard of a partitioner, which also tracks whether the shard is failing in this process.
+
+A partitioner spreads *shards*, the parts of some work, over its *members*, the processes. Each shard has an
+election, whose leader calls the user's function. A *term* is one period as the leader. After an error of the
+function, the election pauses, for longer each time.
+
+If the function keeps failing, this member *offers* the shard: another member, the *helper*, then joins the shard's
+election, too. The module `offers` chooses the helper.
+"""
 
 import math
 from collections.abc import Awaitable, Callable, Collection
@@ -12,22 +21,24 @@ from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFER_DURATION_S
 from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElection, AsyncTerm
 from zkcoord.znodes import Deadline
 
-#: Seconds for a look at the helper, which `stop` does not interrupt.
+#: The timeout in seconds for reading who leads the shard. `stop` does not interrupt that request.
 _LOOK_S = 1.0
 
 
 class OfferingMember(Protocol):
-    """The member for which the election runs."""
+    """What the election needs of this process's member of the partitioner."""
 
     @property
-    def offered(self) -> Collection[int]: ...
+    def offered(self) -> Collection[int]:
+        """The numbers of all shards that the member offers."""
+
     def wake(self) -> None: ...
 
 
 class AsyncShardElection(AsyncLeaderElection):
-    """Wakes its `member` when an offer begins or ends early."""
+    """The election for one shard. It calls `member.wake` when an offer begins, or a call that succeeds ends it."""
 
-    _offered_until = -math.inf
+    _offered_until = -math.inf  # when the offer ends, by `clock.now`
     _last_call_s = 0.0  # how long the last call of the function took
 
     def __init__(self, path: str, member: OfferingMember, **options: Any) -> None:
@@ -36,7 +47,7 @@ class AsyncShardElection(AsyncLeaderElection):
 
     @property
     def is_offered(self) -> bool:
-        """Whether another member should run for the shard, too."""
+        """Whether the shard is offered, so that another member should join its election."""
         return clock.now() < self._offered_until
 
     async def serve(
@@ -51,11 +62,12 @@ class AsyncShardElection(AsyncLeaderElection):
 
     def let_go(self, timeout_s: float | None, *, may_come_back: bool) -> None:
         """
-        Stop permanently, and tell the function to return, without waiting for that.
+        Stop the election permanently, and signal the function to return, without waiting for that.
 
         Args:
-            timeout_s: seconds for which the function may clean up, if it can be cancelled; see `stop`.
-            may_come_back: the member keeps running, so what a failing call leaves in a transaction is rolled back.
+            timeout_s: seconds for which the function may clean up, if it can be cancelled.
+            may_come_back: whether the member keeps running. If so, what a failing call leaves in a transaction is
+                rolled back.
         """
         if may_come_back:
             self._may_come_back = True
@@ -71,19 +83,28 @@ class AsyncShardElection(AsyncLeaderElection):
         failures: list[BaseException],
     ) -> float:
         """
-        Call the function, and end the offer if the call lasts: most functions never return.
+        Call the function for one term. Return the longest pause that may follow, in seconds; 0 for none.
+
+        The function's error is appended to `failures`. An offer ends once the call has lasted long enough, since
+        most functions never return.
 
         The call must outlast the last one by far, since that may have been slow to fail. It must also outlast the
         longest pause: after a shared outage, each member then has its shards again before the first one helps.
         """
         began_at = clock.now()
-        works_from = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
-        self._offered_until = min(self._offered_until, works_from)
+        counts_as_working_at = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
+        self._offered_until = min(self._offered_until, counts_as_working_at)
         longest_pause_s = await super()._call_function(function, term, failures)
         self._last_call_s = clock.now() - began_at
         return longest_pause_s
 
     async def _pause(self, seconds: float, has_failed: bool | None) -> None:
+        """
+        Begin or end the offer, and wait `seconds` before joining the election again.
+
+        `has_failed` says whether the function has raised an error, and is None if it was not called. On a store
+        other than ZooKeeper, the pause is extended while the helper leads.
+        """
         was_offered = self.is_offered
         if has_failed and seconds > LONG_PAUSE_S:
             self._offered_until = clock.now() + OFFER_DURATION_S
@@ -93,14 +114,16 @@ class AsyncShardElection(AsyncLeaderElection):
             self._member.wake()
         await super()._pause(seconds, has_failed)
         if not self._store.driver.has_znodes:
-            with suppress(ZkCoordError):  # the campaign reports it
+            with suppress(ZkCoordError):  # the next attempt to join the election reports it
                 await self._stand_back()
 
     async def _stand_back(self) -> None:
         """
-        Stay out of the queue while one term of the helper goes on: on Redis and SQL, a waiter polls all the time.
+        Stay out of the election while the shard is offered and the helper's current term lasts.
 
-        All offered shards together take about one look a second. A helper whose calls end is worth waiting for.
+        On Redis and SQL, a waiting candidate polls all the time. Instead, all offered shards together check their
+        leaders about once a second. If the helper's term ends, this returns: such a helper is worth queueing
+        behind.
         """
         token = None
         while self.is_offered and not self._stopped.is_set():

@@ -1,9 +1,10 @@
 """
-The parts of `RateLimit`.
+The parts of `RateLimit`, which lets only a given number of calls start in any window of time.
 
-Without I/O: `record` is the stored form, `rule` decides when a call starts, and `usage` sums a record up for operators.
+These modules do no I/O: `record` is the stored form, `rule` decides when a call starts, `call` is the state of one
+``acquire``, and `usage` sums a record up for operators.
 
-A `call` only waits, in `waiting`. One `writer` for each path and process reads and writes the store for all its calls,
-and one watcher checks their `until` events. Both are a `shared_worker`. `pauses` writes a pause, and `events`
-has the log events.
+The caller of ``acquire`` only waits, in `waiting`. One `writer` for each path and process reads and writes the store
+for all its calls, and one watcher, in `until`, checks their ``until=`` events. Both are a `shared_worker`. `pauses`
+writes a pause, and `events` has the log events.
 """

@@ -1,4 +1,10 @@
-"""One call of ``acquire``, as its caller shares it with the writer of its process. No I/O. Times are `clock.now`'s."""
+"""
+The state of one call of a rate limit's ``acquire``, which its caller shares with the writer. No I/O.
+
+The *writer* is the background worker that reads and writes the rate limit's stored *record* for all calls of a process.
+In each *round*, it reads the record, and *books* a start time for the calls that have room. A *window* is one limit,
+such as 100 a minute. A call's *needs* say how much weight it has in each window. Times are those of `clock.now`.
+"""
 
 from math import inf
 from typing import NamedTuple, Protocol
@@ -16,7 +22,7 @@ class StopSignal(Protocol):
 
 
 class Booking(NamedTuple):
-    """A start that the record has."""
+    """A start time that the writer has stored in the record, and the weights for which it was booked."""
 
     needs: Needs
     start_at: float  # the stored time is not later, so the call may start from then on
@@ -25,13 +31,14 @@ class Booking(NamedTuple):
 
 class Call:
     """
-    The caller sleeps on `wakeup`. Whoever changes `outcome` then calls `wake`.
+    One waiting call. The caller sleeps on `wakeup`. Whoever changes `outcome` then calls `wake`.
 
     Attributes:
-        outcome: the start that is booked for the call, or the error that ends it.
+        until: the caller's event that cancels the wait, if it has given one.
+        outcome: the start that is booked for the call, or the error that ends it; None while it waits for either.
         heard_at: when the store last completed a round for this call, or when the call began to wait.
-        obstacle: what has held the call up in that round, although there may be room.
-        outage: the error of a later round, which the store has not answered.
+        obstacle: what has blocked the call in that round, although there may be room; empty if nothing has.
+        outage: the error of a later round, to which the store has not replied.
     """
 
     def __init__(self, needs: Needs, deadline: Deadline, until: StopSignal | None) -> None:
@@ -53,6 +60,6 @@ class Call:
         """Return whether a start that was booked for another call covers this one, and comes in time."""
         if tuple(need.window for need in booking.needs) != self.windows:
             return False
-        if any(own.weight > booked.weight for own, booked in zip(self.needs, booking.needs, strict=True)):
+        if any(need.weight > booked.weight for need, booked in zip(self.needs, booking.needs, strict=True)):
             return False
         return booking.start_at <= max(clock.now(), self.deadline_at)

@@ -11,10 +11,12 @@ def log_pause(path: str, length_s: float) -> None:
 
 
 def log_missed_start(path: str, late_s: float) -> None:
+    """Log that a call woke too late for the start time that was booked for it, and so needs another."""
     _log.info("rate_limit.start_missed", path=path, late_s=round(late_s, 3))
 
 
 def log_contention(path: str, lost_races: int) -> None:
+    """Log that other processes keep writing the record first, so that this one has asked them to wait."""
     _log.info("rate_limit.contended", path=path, lost_races=lost_races)
 
 

@@ -1,4 +1,9 @@
-"""Writes the pause of ``RateLimit.pause``. It is a record as that of ``zkcoord pause``, so ``resume`` ends it, too."""
+"""
+Writes the pause of ``RateLimit.pause``, which delays all calls that have no start time yet.
+
+A pause is a stored record with a lifetime. It has the same form as that of ``zkcoord pause``, so ``zkcoord resume``
+ends it, too.
+"""
 
 import os
 from math import ceil
@@ -15,7 +20,7 @@ from zkcoord.recipes._reservation.places import encode_place, new_start, starter
 #: A pause ends at a multiple of this many milliseconds.
 _STEP_MS = 100
 
-#: Tells this process from one with the same id on another host.
+#: Distinguishes this process from one with the same id on another host.
 _PROCESS_TAG = os.urandom(6).hex()
 
 
@@ -23,10 +28,10 @@ async def write_pause_async(
     store: AsyncReservationStore, path: str, length_s: float, deadline: Deadline
 ) -> None:
     """
-    Pause the rate limit at `path`.
+    Pause the rate limit at `path` for `length_s` seconds. Retry during an outage, until the deadline.
 
-    A vendor refuses many calls at once, and each of them pauses. So the record is named by its process and its end, and
-    those calls share it.
+    A rate-limited service refuses many calls at once, and each of them pauses. So the record is named after its
+    process and its rounded end, and those calls share it.
     """
     now_ms = clock.now() * 1000
     end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS

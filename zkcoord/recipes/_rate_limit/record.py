@@ -1,7 +1,12 @@
 """
 The stored form of a rate limit at PATH. No I/O.
 
-All its records have the outer fields of a reservation's, so sweeps and ``zkcoord gc`` know when they expire:
+A *window* is one limit, such as 100 a minute. A *start* is the time at which one call may begin, and has a *weight* in
+each of its windows. Each process has a *writer*, which *books* starts by storing them. A *claim* asks other processes
+to leave room for a process that waits.
+
+A *record* is a small JSON document with a lifetime. All records of a rate limit have the outer fields of a *place*, the
+record of a reservation, so the cleanup of reservations and ``zkcoord gc`` know when they expire:
 
 - ``PATH/%place-rate-TOKEN`` is the *rate record*. It has the recent starts of each window, and the claims of processes
   that wait. To a reservation it is a place that allows no other, so release 2.3.0 starts nothing while it lives.
@@ -49,7 +54,7 @@ MAX_COUNT = 2**53
 #: A claim expires after this many milliseconds, unless its process writes it again.
 CLAIM_MS = 3_000
 
-#: Starts within such a fraction of a window share one row. That bounds the record, whatever the count.
+#: A window is divided into this many intervals, whose starts share one row. That bounds the record, whatever the count.
 _ROWS_PER_WINDOW = 100
 
 #: No stored time or duration is larger. It is over a thousand years.
@@ -57,7 +62,7 @@ _MAX_MS = 2**45
 
 
 class WindowRule(NamedTuple):
-    """The numbers that a caller obeys in the window of this name. Callers need not agree on them."""
+    """A caller's limit for the window of this name: a weight of `allowed` in `per_ms`. Callers need not agree on it."""
 
     name: str
     allowed: int
@@ -76,7 +81,7 @@ class Row(NamedTuple):
 
     name: str
     per_ms: int
-    at_ms: int  # from the time of the snapshot
+    at_ms: int  # relative to the snapshot's `now_ms`, so negative for a start in the past
     weight: int
 
 
@@ -99,17 +104,18 @@ def is_quiet_request(path: str) -> bool:
 
 class Snapshot:
     """
-    All that one read of a rate limit's records has found, without what has expired.
+    The decoded result of one read of a rate limit's records, without what has expired.
 
     Attributes:
-        path: of the rate record; empty if there is none.
-        stored: the rate record, also if it has expired.
+        path: the path of the rate record; empty if there is none.
+        stored: the raw rate record, also if it has expired; None if there is none.
         now_ms: the server's time of the read.
         rows: the starts in the rate record.
-        windows: the numbers of the last callers, by name.
+        windows: the limit that the last caller of each window gave, by the window's name.
+        claims: the claims in the rate record.
         old_starts: the starts of release 2.3.0.
-        pause: the pause that ends last.
-        quiet_request: the oldest one.
+        pause: the pause that ends last; None if there is none.
+        quiet_request: the oldest quiet request; None if there is none.
 
     Raises:
         QueueConflictError: a record is damaged, or a newer release has written it.
@@ -151,7 +157,12 @@ class Snapshot:
         return sorted(rows, key=lambda row: row.at_ms)
 
     def encode(self, new_rows: list[Row], claims: list[Claim], windows: Iterable[WindowRule]) -> bytes:
-        """Return the next version of the rate record. The times of `new_rows` count from its write."""
+        """
+        Return the data of the rate record's next version: its current starts, and `new_rows`.
+
+        The times of `new_rows` count from the write. `claims` replace the stored ones, and `windows` replace the stored
+        limits of the same names.
+        """
         rows = self.rows + new_rows
         ttl_ms = max([CLAIM_MS, *(row.at_ms + row.per_ms for row in rows)])
         names_in_use = {row.name for row in rows}
@@ -171,6 +182,7 @@ class Snapshot:
         )
 
     def _decode(self, stored: StoredRecord) -> None:
+        """Fill `rows`, `windows` and `claims` from the rate record. Raise `QueueConflictError` if it is unreadable."""
         outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
         try:
             self._decode_fields(outer_form.decode(stored.data) or {}, stored.changed_ms)
@@ -180,6 +192,11 @@ class Snapshot:
             raise _damaged(self.path) from None
 
     def _decode_fields(self, fields: dict[str, Any], written_ms: int) -> None:
+        """
+        Check and decode the fields of a rate record that the server has dated `written_ms`.
+
+        A bad field raises `KeyError`, `TypeError` or `ValueError`.
+        """
         ttl_ms = _integer(fields["ttl_ms"], 1, _MAX_MS)
         read_ms = _integer(fields["read_ms"], 0, _MAX_MS)
         _integer(fields["places"], 1, 1)
@@ -225,6 +242,7 @@ def _merge_rows(rows: list[Row], now_ms: int) -> list[Row]:
 
 
 def _encode_rows(rows: list[Row]) -> list[object]:
+    """Return rows in the form of the fields ``old`` and ``new``. Weights at the same time are added up."""
     weights: defaultdict[tuple[str, int], Counter[int]] = defaultdict(Counter)
     for row in rows:
         weights[row.name, row.per_ms][row.at_ms] += row.weight
@@ -249,12 +267,14 @@ def _decode_window(name: object, count: object, per_ms: object) -> WindowRule:
 
 
 def _integer(value: object, lowest: int, highest: int) -> int:
+    """Return `value` if it is an integer within the bounds; otherwise raise `ValueError`."""
     if type(value) is not int or not lowest <= value <= highest:
         raise ValueError(value)
     return value
 
 
 def _name(value: object) -> str:
+    """Return `value` if it is a valid name of a window or a claim's owner; otherwise raise `ValueError`."""
     if not isinstance(value, str) or not WINDOW_NAME.fullmatch(value):
         raise ValueError(value)
     return value
@@ -267,6 +287,7 @@ def _list(value: object) -> list[Any]:
 
 
 def _damaged(record_path: str) -> QueueConflictError:
+    """Return the error for a damaged rate record, with the command that deletes the record."""
     path, _, name = record_path.rpartition("/")
     command = shell_command(["zkcoord", "unreserve", path, name])
     error = QueueConflictError(path, (), f"the damaged record {name}")

@@ -1,13 +1,18 @@
 """
 The rule of a rate limit: when a call may start. No I/O. Times are milliseconds from the read of the record.
 
+A *window* is one limit: a total weight, its *count*, within any period of the length `per`. A call's *needs* are its
+weight in each of its windows. The stored *record* has the recent starts of all processes. To *book* a start is to add
+it to the record. A *turn* is one process's read of the record, its plan, and its write. The *even pace* is the time
+between starts that would spread a window's count evenly.
+
 **Room.** A start needs room in each of its windows. All starts count that are not yet `per` old at its time, also those
 that are booked for later. Each booking is a compare-and-set of the one record. So of the starts in any window, the one
 that was written last has counted all others, and no window exceeds its count.
 
-**Turns.** The calls of a process start in order. A process whose next call must wait writes a *claim* for that call's
-weight. Every process leaves room for the claims that are older than its own, and a process that books a start goes to
-the back. In one turn, it books at most an equal share of a window, or one call. No count depends on the claims.
+**Fairness.** The calls of a process start in order. A process whose next call must wait writes a *claim* for that
+call's weight. Every process leaves room for the claims that are older than its own, and a process that books a start
+goes to the back. In one turn, it books at most an equal share of a window, or one call. No count depends on the claims.
 """
 
 from bisect import bisect_left
@@ -33,8 +38,8 @@ _MAX_APART_MS = 20
 #: all but one would lose the race for the write.
 _PACE_BETWEEN_TURNS = 1 / 2
 
-#: The starts of one turn are apart by this part of it. If a whole window started in one instant, and the one before it
-#: a moment late, the vendor would see twice the count.
+#: The starts of one turn are apart by this part of the even pace. If a whole window started in one instant, and the one
+#: before it a moment late, the rate-limited service would see twice the count.
 _PACE_WITHIN_TURN = 1 / 10
 
 #: The longest time between two reads while a call waits: a claim must not expire, and a pause can be ended.
@@ -43,14 +48,14 @@ MAX_READ_GAP_MS = CLAIM_MS - 1_000
 #: The record keeps this many claims, the oldest. Other processes remember since when they wait, and only read.
 _MAX_CLAIMS = 16
 
-#: A claim has at most this many needs. Only calls with different numbers add up to more than the windows of one.
+#: A claim has at most this many needs. It exceeds the windows of one call only if calls with different limits wait.
 _MAX_CLAIMED_NEEDS = 18
 
 type Needs = tuple[Need, ...]
 
 
 class Refusal(NamedTuple):
-    """Why a call cannot start now, and when there is room for it, if no other waiter counts. `inf` = unknown."""
+    """Why a call cannot start now, and when there is room for it if other waiters are ignored; `inf` if unknown."""
 
     reason: str
     room_ms: float
@@ -68,28 +73,36 @@ class _Starts:
         return self._times[-1]
 
     def add(self, at_ms: float, weight: int) -> None:
+        """Append a start. One that is earlier than the last start counts at that start's time."""
         self._times.append(max(at_ms, self.last_ms))
         self._sums.append(self._sums[-1] + weight)
 
     def room_ms(self, window: WindowRule, weight: int) -> float:
-        """Return when this weight fits. For more than the count, return the earliest that its last part could start."""
-        whole_windows, rest = divmod(weight - 1, window.allowed)
-        excess = self._sums[-1] + rest + 1 - window.allowed
+        """
+        Return the time from which `weight` fits into the window; 0 if it fits now.
+
+        For more than the window's count, return the earliest time at which its last part could start.
+        """
+        whole_windows, remainder = divmod(weight - 1, window.allowed)
+        # The weight that must leave the window first. The oldest starts leave first.
+        excess = self._sums[-1] + remainder + 1 - window.allowed
         last_to_leave_ms = self._times[bisect_left(self._sums, excess)]
         return max(0, last_to_leave_ms + window.per_ms) + whole_windows * window.per_ms
 
 
 class Plan:
     """
-    What the process `owner` adds to a snapshot in one turn. Pass its calls to `book` in their order.
+    What the process `owner` adds to the record in one turn. Pass its calls to `book` in their order.
 
     Args:
-        waiting_since_ms: that attribute of its last plan.
+        snapshot: the record as it was just read.
+        waiting_since_ms: that attribute of the process's last plan.
 
     Attributes:
         waiting_since_ms: the server's time since which the process has had no start; None if no call waits for one.
-        queued_windows: the windows of each call that waits at the head. Later calls with the same stay behind it.
-        longest_wait_ms: of the calls that are booked, or wait at the head.
+        queued_windows: the windows of each call that must wait and keeps its position. Later calls with the same
+            windows stay behind it.
+        longest_wait_ms: the longest time until the start of a call that is booked, or keeps its position.
         next_read_ms: when to plan again, if no call comes or goes.
     """
 
@@ -100,10 +113,12 @@ class Plan:
         self.next_read_ms: float = MAX_READ_GAP_MS
         self._snapshot = snapshot
         self._owner = owner
+        # The time by which this process ranks among the claims.
         self._since_ms = min(waiting_since_ms or snapshot.now_ms, snapshot.now_ms)
         self._stored_claim = next((claim for claim in snapshot.claims if claim.owner == owner), None)
         self._other_claims = [claim for claim in snapshot.claims if claim.owner != owner]
         self._claims_ahead = [claim for claim in self._other_claims if _rank(claim) < (self._since_ms, owner)]
+        # When the pause ends; 0 without a pause.
         self._pause_ms = (snapshot.pause.remaining or inf) * 1000 if snapshot.pause else 0.0
 
         self._starts: defaultdict[str, _Starts] = defaultdict(_Starts)
@@ -113,12 +128,14 @@ class Plan:
         self._new_rows: list[Row] = []
         self._booked_weights: Counter[WindowRule] = Counter()
         self._last_booked_ms = 0.0
+        # The needs for this process's claim.
         self._own_needs: list[Need] = []
+        # The weight to leave free in each window: for the claims ahead, and for this process's calls that wait.
         self._weights_ahead = _claimed_weights(self._claims_ahead)
 
     def book(self, needs: Needs, latest_ms: float) -> int | None:
         """
-        Book a start and return its time, if the call has room soon and it is its turn.
+        Book a start and return its time, if the call has room soon, and other waiters do not come first.
 
         Otherwise return None. The call then keeps its position, unless it cannot start by `latest_ms`.
         """
@@ -146,7 +163,7 @@ class Plan:
         return None
 
     def refusal(self, needs: Needs) -> Refusal:
-        """Explain why `book` has returned None."""
+        """Explain why `book` has returned None for a call with these needs."""
         room_by_name = {
             window.name: self._starts[window.name].room_ms(window, weight) for window, weight in needs
         }
@@ -164,8 +181,8 @@ class Plan:
         """
         Move all booked starts earlier by a time that has passed since the read. Return by how much they have moved.
 
-        They are stored as delays from the write, so the time for planning a crowd would delay each batch. All must move
-        alike: a start that stopped at 0 would come too close to later ones.
+        They are stored as delays from the write, so the time for planning many calls would delay each batch. All must
+        move alike: a start that stopped at 0 would come too close to later ones.
         """
         moved_ms = min([passed_ms, *(row.at_ms for row in self._new_rows)])
         self._new_rows = [row._replace(at_ms=row.at_ms - moved_ms) for row in self._new_rows]
@@ -181,6 +198,7 @@ class Plan:
         return self._snapshot.encode(self._new_rows, claims, windows)
 
     def _room_ms(self, need: Need) -> float:
+        """Return the time from which a need fits into its window, together with the weight that waits ahead of it."""
         window, weight = need
         return self._starts[window.name].room_ms(window, self._weights_ahead[window] + weight)
 
@@ -188,10 +206,15 @@ class Plan:
         """Return the earliest time that is far enough from the last start in a window."""
         window, weight = need
         even_pace_ms = window.per_ms * weight / window.allowed
-        part = _PACE_WITHIN_TURN if self._new_rows else _PACE_BETWEEN_TURNS
-        return self._starts[window.name].last_ms + min(_MAX_APART_MS, even_pace_ms * part)
+        pace_fraction = _PACE_WITHIN_TURN if self._new_rows else _PACE_BETWEEN_TURNS
+        return self._starts[window.name].last_ms + min(_MAX_APART_MS, even_pace_ms * pace_fraction)
 
     def _is_within_share(self, needs: Needs) -> bool:
+        """
+        Return whether this turn stays within the process's equal share of each window if it books the call.
+
+        The first call of a turn always does, and so does any call if no other process has a claim.
+        """
         if not self._new_rows or not self._other_claims:
             return True
         processes = len(self._other_claims) + 1
@@ -200,7 +223,8 @@ class Plan:
         )
 
     def _add_start(self, needs: Needs, start_ms: float) -> int:
-        if not self._new_rows:  # the process goes to the back
+        """Add a start to the plan, and return its time, rounded up."""
+        if not self._new_rows:  # the process goes behind all other claims
             self._since_ms = self._snapshot.now_ms
             self._weights_ahead += _claimed_weights(self._other_claims) - _claimed_weights(self._claims_ahead)
             self._claims_ahead = self._other_claims
@@ -212,7 +236,11 @@ class Plan:
         return ceil(start_ms)
 
     def _queue(self, needs: Needs, fullest: Need, start_ms: float) -> None:
-        """Keep room for a call that must wait, and decide when to plan it again."""
+        """
+        Keep room for a call that must wait, and decide when to plan it again.
+
+        `fullest` is the need that has room last, and `start_ms` is when the call could start.
+        """
         self.waiting_since_ms = self._since_ms
         for need in needs:
             # A call that waits for a daily quota keeps no room in a window of a second: what starts there now will
@@ -224,6 +252,7 @@ class Plan:
         self.next_read_ms = min(self.next_read_ms, max(start_ms - lead_ms, _STAGGER_MS))
 
     def _claims(self) -> list[Claim]:
+        """Return the claims to store, oldest first: those of other processes, and this one's if a call waits."""
         claims = list(self._other_claims)
         if self.waiting_since_ms is not None:
             needs = tuple(self._own_needs[:_MAX_CLAIMED_NEEDS])
@@ -231,7 +260,11 @@ class Plan:
         return sorted(claims, key=_rank)[:_MAX_CLAIMS]
 
     def _is_stored(self, claim: Claim | None) -> bool:
-        """Return whether the record has this claim, and keeps it until well after the next read."""
+        """
+        Return whether the record has this process's claim as given, and keeps it until well after the next read.
+
+        For None, return whether the record has no claim of this process.
+        """
         stored = self._stored_claim
         if claim is None or stored is None:
             return claim is stored
@@ -241,14 +274,16 @@ class Plan:
 
 
 def _rank(claim: Claim) -> tuple[int, str]:
+    """Return the key that sorts claims oldest first."""
     return claim.since_ms, claim.owner
 
 
 def _claimed_weights(claims: list[Claim]) -> Counter[WindowRule]:
     """
-    Add up what the claims need. It stays free throughout: a claim that was planned as one start would be overtaken.
+    Return the total weight that the claims need in each window.
 
-    A claim binds only callers with the same numbers, so that waiters with an old count do not hold up a raised one.
+    That weight stays free throughout a plan: a claim that was planned as one start would be overtaken. A claim binds
+    only callers with the same limit, so that waiters with an old count do not block a raised one.
     """
     weights: Counter[WindowRule] = Counter()
     for claim in claims:

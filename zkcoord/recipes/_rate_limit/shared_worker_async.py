@@ -1,4 +1,9 @@
-"""A thread or task that serves many waiting calls. The first call starts it, and it ends when none is left."""
+"""
+The base of a thread or task that serves many calls which wait for a rate limit.
+
+The first call starts the worker, and it ends when no call is left. Each caller creates a worker object and calls
+`join`, which starts that object only if no worker for the same purpose runs yet.
+"""
 
 import os
 from collections.abc import Hashable
@@ -14,26 +19,28 @@ _workers_async: dict[Hashable, Any] = {}
 
 class AsyncSharedWorker:
     """
-    A subclass supplies `_serve`. No lock is needed: each change of shared state is one operation on a dict.
+    A background worker with a queue of calls. A subclass supplies `_serve`.
+
+    No lock is needed: each change of shared state is one operation on a dict.
 
     A worker can end at any time, as when a program cancels all that runs. It then wakes its calls, which see
     `has_ended` and join a new one. Two workers with one key do no harm.
 
     Args:
-        purpose: workers of a process with equal ones stand in for each other.
-        name: of the task.
+        purpose: what the worker is for. Workers of a process with equal purposes can replace each other.
+        name: the name of the task.
     """
 
     def __init__(self, purpose: Hashable, name: str) -> None:
         self.has_ended = False
         self._key = (os.getpid(), grant_scope(), purpose)
         self._name = name
-        self._calls: dict[Call, bool] = {}  # in their order
+        self._calls: dict[Call, bool] = {}  # an ordered set, oldest first
         self._wakeup = OneShotEvent()
         self._runner: Any = None
 
     def running(self) -> Self | None:
-        """Return the worker that runs for the same purpose."""
+        """Return the worker that runs for the same purpose, which may be this one; None if there is none."""
         return _workers_async.get(self._key)
 
     def join(self, call: Call) -> Self:
@@ -73,6 +80,7 @@ class AsyncSharedWorker:
         raise NotImplementedError
 
     async def _run(self) -> None:
+        """Call `_serve` until no call is left."""
         try:
             name_current(self._name)
             while True:
@@ -84,7 +92,9 @@ class AsyncSharedWorker:
             self._end()
 
     def _end(self) -> None:
+        """Unregister this worker, and wake its calls, so that they join another. Safe to call twice."""
         remove_if_same(_workers_async, self._key, self)
-        self.has_ended = True  # a call that joins after the next line has read the calls sees this
+        # Set this first: a call that joins too late to be woken below then sees it.
+        self.has_ended = True
         for call in list(self._calls):
             call.wake()

@@ -1,7 +1,8 @@
 """
-Watches the ``until=`` events of all calls that wait for a rate limit.
+Watches the ``until=`` events of all calls that wait for a rate limit. Setting such an event cancels the wait.
 
-An event has no callback, so somebody must poll it. The writer cannot, since an outage may hold it up.
+An event has no callback, so somebody must poll it. The worker that writes to the store cannot, since an outage may
+block it.
 """
 
 from zkcoord._runtime import clock, signals
@@ -19,6 +20,7 @@ class AsyncUntilWatcher(AsyncSharedWorker):
         super().__init__("until", "zkcoord-rate-until")
 
     async def _serve(self) -> None:
+        """Sleep for one interval, and then check the events of all calls that have joined this watcher."""
         await self._wakeup.wait_until(clock.now() + POLL_S)
         must_wake_by_id: dict[int, bool] = {}
         for call in list(self._calls):
@@ -30,6 +32,7 @@ class AsyncUntilWatcher(AsyncSharedWorker):
 
 
 def _must_wake(until: StopSignal) -> bool:
+    """Return whether an event is set, or raises an error when it is checked."""
     try:
         return bool(until.is_set())
     except Exception as error:

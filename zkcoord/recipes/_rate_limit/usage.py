@@ -1,4 +1,10 @@
-"""What operators see of a rate limit: how much of each window is used, and a pause. No I/O."""
+"""
+What operators see of a rate limit: how much of each window is used, and a pause. No I/O.
+
+A *window* is one limit, such as 100 starts a minute. The *rate record* stores the recent starts of all windows, and a
+*claim* for each process that waits. Release 2.3.0 instead stored each start as a record of its own, in the form of a
+reservation's place.
+"""
 
 from typing import NamedTuple
 
@@ -9,7 +15,11 @@ from zkcoord.recipes._reservation.places import PlaceRecord, place_of, starter_o
 
 
 class WindowUsage(NamedTuple):
-    """A window, by the numbers of its last caller. `used` includes the starts that are booked for the next moment."""
+    """
+    The use of one window, with the limit that its last caller gave: `allowed` in `per_s` seconds.
+
+    `used` includes the starts that are booked for the next moment.
+    """
 
     name: str
     used: int
@@ -26,7 +36,7 @@ class Usage(NamedTuple):
 
 
 def is_rate_limit(survey: RecordsSnapshot) -> bool:
-    """Return whether the records of one path have a rate record or a start of release 2.3.0 that has not expired."""
+    """Return whether one path's records include an unexpired rate record, or an unexpired start of release 2.3.0."""
     for path, stored in survey.records.items():
         if is_expired(stored, survey.now_ms):
             continue

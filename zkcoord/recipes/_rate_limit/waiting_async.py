@@ -1,4 +1,10 @@
-"""The caller's side of ``acquire``: join the writer of the process, wait for a booking, and sleep until its time."""
+"""
+The caller's side of a rate limit's ``acquire``: join the writer, wait for a booking, and sleep until its time.
+
+The *writer* is the background worker that reads and writes the store for all calls of a process. In each *round*,
+it reads the rate limit's record, and gives calls their *outcome*: an error, or a *booking*, which is a stored start
+time. A *window* is one limit, such as 100 a minute. A call's ``until`` is the user's event that cancels the wait.
+"""
 
 import copy
 from math import inf
@@ -16,7 +22,8 @@ from zkcoord.recipes.errors import RateLimitError
 #: A call may start this many seconds late, or a fiftieth of its shortest window if that is more.
 _MAX_LATE_S = 0.25
 
-#: A call outwaits the writer's request by this many seconds, to get the store's own error, which names the cause.
+#: A call waits this many seconds longer than the writer's request, to get the store's own error, which names the
+#: cause.
 _ERROR_GRACE_S = 0.2
 
 #: The round after a call's timeout has at least this many seconds: the process may have been frozen, not the store.
@@ -24,7 +31,7 @@ _MIN_LAST_ROUND_S = 1.0
 
 
 class AsyncWaiter:
-    """Takes one call to its start, or to its error."""
+    """Waits until one call may start, or raises its error."""
 
     def __init__(self, store: AsyncReservationStore, path: str, call: Call) -> None:
         self._store = store
@@ -36,8 +43,14 @@ class AsyncWaiter:
         """
         Return when the call may start.
 
-        A call that oversleeps its booking asks for another, or a process that was frozen would start a burst. It then
-        allows twice the lateness, so that a process that is always late still starts.
+        A call that oversleeps its booking asks for another, or a process that was frozen would start a burst. It
+        then allows twice the lateness, so that a process that is always late still starts. If the wait ends with an
+        exception, an unused booking goes to another call.
+
+        Raises:
+            RateLimitError: the call cannot start within its timeout.
+            ConnectionLostError: the store did not reply in time.
+            AcquireCancelledError: ``until`` is set.
         """
         call = self._call
         shortest_window_s = min(window.per_ms for window in call.windows) / 1000
@@ -63,6 +76,7 @@ class AsyncWaiter:
             raise
 
     async def _wait_for_booking(self) -> Booking:
+        """Join the writer, and return the call's booking or raise its error. If the writer ends, join a new one."""
         call = self._call
         call.heard_at = clock.now()
         while call.outcome is None:
@@ -74,13 +88,17 @@ class AsyncWaiter:
         raise _own_copy(call.outcome)
 
     async def _wait_in_queue(self, writer: AsyncWriter) -> None:
-        """Return when the call has its outcome, or when the writer has ended without giving one."""
+        """
+        Return when the call has its outcome, or when the writer has ended without giving one.
+
+        After the call's timeout, the writer gets time for one more round. If that brings no outcome either, raise.
+        """
         call = self._call
         try:
             writer.announce(call)
             if await self._wait_for_writer(writer, call.deadline_at):
                 return
-            writer.wake()  # only a new round can tell a full window from an outage
+            writer.wake()  # only a new round can distinguish a full window from an outage
             give_up_at = call.heard_at + writer.answer_s + _ERROR_GRACE_S
             if call.outage is None:
                 give_up_at = max(give_up_at, clock.now() + _MIN_LAST_ROUND_S)
@@ -105,7 +123,9 @@ class AsyncWaiter:
             await self._sleep(wakeup, deadline_at)
 
     def _new_wakeup(self) -> OneShotEvent:
-        """Call this before checking what to wait for, so that no wake-up is lost."""
+        """
+        Give the call a new wake-up event. Call this before checking what to wait for, so that no wake-up is lost.
+        """
         wakeup = OneShotEvent()
         self._call.wakeup = wakeup
         return wakeup
@@ -142,7 +162,12 @@ class AsyncWaiter:
 
 
 def _own_copy(error: Exception) -> Exception:
-    """Return an error that many calls share in a form that one may raise: each raise would add to its traceback."""
+    """
+    Return an error that many calls share in a form that one of them may raise.
+
+    Each raise of the same object would add to its traceback. So zkcoord's errors are copied, and others lose
+    theirs.
+    """
     if not isinstance(error, ZkCoordError):
         return error.with_traceback(None)
     own_error = copy.copy(error)

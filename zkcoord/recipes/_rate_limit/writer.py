@@ -2,8 +2,14 @@
 """
 The writer of a rate limit: it reads and writes the store for all calls of one process, or of one event loop.
 
-It works in *rounds*. A round reads the records, plans the calls by the `rule`, and stores the plan with at most one
-compare-and-set. Only then does it tell the calls. A writer that loses the race for that write begins a new round.
+A *window* is one limit, such as 100 a minute. The stored *rate record* has the recent starts of all processes, and
+a *claim* for each process that waits, for which the others leave room. A *booking* is a start time that is stored
+for one call. Other records are a *pause*, which delays all new starts, and a *quiet request*, by which a slow
+writer asks the others not to write for a moment.
+
+The writer works in *rounds*. A round reads the records, lets a `Plan` decide which calls start when, and stores the
+plan with at most one compare-and-set. Only then does it notify the calls. A writer that loses the race for that
+write begins a new round.
 """
 
 import os
@@ -45,7 +51,7 @@ class Writer(SharedWorker):
     Gives each call a booking or an error. It refuses a call in the first round that ends after the call's timeout.
 
     Attributes:
-        answer_s: how long the store may take to answer.
+        answer_s: the seconds that the store may take to reply to a request.
     """
 
     def __init__(self, store: ReservationStore, path: str) -> None:
@@ -53,13 +59,15 @@ class Writer(SharedWorker):
         self.answer_s = max(_MIN_ANSWER_S, store.request_timeout_s)
         self._store = store
         self._path = path
-        # The next writer has the same name, and so replaces this one's claim.
+        # The name in this writer's claim. The next writer has the same name, and so replaces the claim.
         self._owner = f"{_PROCESS_TAG}-{hash(self._key) % 2**32:08x}"
+        # From the last plan: the server's time since which this process has waited for a start.
         self._waiting_since_ms: int | None = None
+        # From the last plan: the windows for which a call waits. New calls with the same windows queue behind it.
         self._queued_windows: set[tuple[WindowRule, ...]] = set()
-        self._outages = 0  # rounds in a row that the store has not answered
-        self._lost_races = 0  # in a row
-        self._request_quiet_at = inf
+        self._outages = 0  # rounds in a row to which the store has not replied
+        self._lost_races = 0  # rounds in a row in which another process came first
+        self._request_quiet_at = inf  # a race that is lost after this time leads to a quiet request
 
     def announce(self, call: Call) -> None:
         """Begin a round for a call that has joined, unless it only queues behind another."""
@@ -70,7 +78,8 @@ class Writer(SharedWorker):
         """
         Give a booking whose call has ended to the first call that can use it.
 
-        In an overload, the oldest calls are the next both to be booked and to be cancelled, so hardly any would start.
+        In an overload, the oldest calls are the next both to be booked and to be cancelled. Without this, hardly
+        any call would start.
         """
         for call in list(self._calls):
             if call.can_use(booking) and self._finish(call, booking):
@@ -85,6 +94,7 @@ class Writer(SharedWorker):
         return True
 
     def _serve(self) -> None:
+        """Run one round for the calls that wait now, and handle its error."""
         self._queued_windows = set()
         # A call that joins during the read waits for the next round: it may have just written a pause.
         calls = list(self._calls)
@@ -98,11 +108,16 @@ class Writer(SharedWorker):
             self._on_error(calls, error)
 
     def _run_round(self, calls: list[Call]) -> None:
-        """Read, plan and write. Then sleep until the next round is due."""
+        """
+        Read the records, plan and write, and give calls their outcomes. Then sleep until the next round is due.
+
+        The round ends early if it must first create the rate record, another writer requests quiet, or the write
+        loses its race.
+        """
         began_at = clock.now()
-        survey = self._store.read_records("renew", self._request_deadline())
+        records_snapshot = self._store.read_records("renew", self._request_deadline())
         read_at = clock.now()
-        snapshot = Snapshot(survey)
+        snapshot = Snapshot(records_snapshot)
         if snapshot.stored is None:
             self._create_record(calls)
             return
@@ -113,7 +128,7 @@ class Writer(SharedWorker):
             _sleep(read_at + min(quiet_request.remaining or 0.0, MAX_SLEEP_S))
             return
         if not self._lost_races:
-            self._delete_expired(survey, snapshot.path)
+            self._delete_expired(records_snapshot, snapshot.path)
 
         plan = Plan(snapshot, self._owner, self._waiting_since_ms)
         planned_at = clock.now()
@@ -131,20 +146,21 @@ class Writer(SharedWorker):
             self._mark_heard(calls, _CONTENDED)
             self._on_lost_race(began_at)
             return
-        answered_at = clock.now()
+        replied_at = clock.now()
         self._lost_races = 0
         self._request_quiet_at = inf
         self._waiting_since_ms = plan.waiting_since_ms
         self._queued_windows = plan.queued_windows
         self._mark_heard(calls, "")
 
-        # A write that takes as long as the read is not late.
-        expected_at = min(answered_at, sent_at + read_at - began_at)
-        if data and start_ms_by_call and answered_at - expected_at > _SLOW_WRITE_S:
-            expected_at = min(answered_at, max(expected_at, self._time_of_write(data)))
+        # Stored starts count from the write, so estimate its time. A write that takes as long as the read is not
+        # late.
+        expected_at = min(replied_at, sent_at + read_at - began_at)
+        if data and start_ms_by_call and replied_at - expected_at > _SLOW_WRITE_S:
+            expected_at = min(replied_at, max(expected_at, self._time_of_write(data)))
         for call, start_ms in start_ms_by_call.items():
             delay_s = (start_ms - moved_ms) / 1000
-            booking = Booking(call.needs, answered_at + delay_s, expected_at + delay_s)
+            booking = Booking(call.needs, replied_at + delay_s, expected_at + delay_s)
             if not self._finish(call, booking):
                 self.hand_on(booking)
         for call in calls:
@@ -158,30 +174,39 @@ class Writer(SharedWorker):
 
     def _time_of_write(self, data: bytes) -> float:
         """
-        Read when the server has dated a slow write: one that has waited there, as for a busy SQLite file, is fresh.
+        Return the time, by `clock.now`, at which the server has dated the slow write of `data`.
 
-        Return ``-inf`` if the record no longer tells, or if a pause may have begun during the write.
+        A write that has waited at the server, as for a busy SQLite file, is dated late, so its starts are still
+        fresh. Return ``-inf`` if the record has changed since, if its time is in the future, or if a pause may have
+        begun during the write.
         """
-        asked_at = clock.now()
-        survey = self._store.read_records("renew", self._request_deadline())
-        snapshot = Snapshot(survey)
+        sent_at = clock.now()
+        records_snapshot = self._store.read_records("renew", self._request_deadline())
+        snapshot = Snapshot(records_snapshot)
         if snapshot.stored is None or snapshot.stored.data != data or snapshot.pause is not None:
             return -inf
-        age_ms = survey.now_ms - snapshot.stored.changed_ms
-        return asked_at - age_ms / 1000 if age_ms >= 0 else -inf
+        age_ms = records_snapshot.now_ms - snapshot.stored.changed_ms
+        return sent_at - age_ms / 1000 if age_ms >= 0 else -inf
 
     def _request_deadline(self) -> Deadline:
-        """Allow more time after each failure, since the store may only be slow."""
+        """
+        Return the deadline for a request. It allows more time after each failure, since the store may only be slow.
+        """
         return Deadline(self.answer_s * min(1 + self._outages, 4))
 
-    def _mark_heard(self, calls: list[Call], obstacle: str) -> None:
-        heard_at = clock.now()
+    def _mark_heard(self, calls: list[Call], blocked_reason: str) -> None:
+        """
+        Record in each call that the store has replied. `blocked_reason` says why the round booked nothing, or is
+        "".
+        """
+        replied_at = clock.now()
         for call in calls:
-            call.heard_at = heard_at
-            call.obstacle = obstacle
+            call.heard_at = replied_at
+            call.obstacle = blocked_reason
             call.outage = None
 
     def _refusal(self, call: Call, plan: Plan, read_at: float) -> RateLimitError:
+        """Return the error for a call whose timeout has passed. The times of `plan` count from `read_at`."""
         reason, room_ms = plan.refusal(call.needs)
         if room_ms == inf:  # a pause without an end
             retry_after = call.windows[0].per_ms / 1000
@@ -190,7 +215,11 @@ class Writer(SharedWorker):
         return RateLimitError(self._path, call.timeout_s, retry_after, reason)
 
     def _on_error(self, calls: list[Call], error: Exception) -> None:
-        """Wait out an outage; each call decides how long it bears one. End the calls with any other error."""
+        """
+        Handle the error of a round: end its calls with the error, unless it is an outage.
+
+        After an outage, pause before the next round. Each call decides for itself how long it keeps waiting.
+        """
         is_outage = isinstance(error, ConnectionLostError) and not isinstance(error, ConfigError)
         if not is_outage or self._store.is_closed:
             for call in calls:
@@ -205,36 +234,41 @@ class Writer(SharedWorker):
             backoff(self._outages)
 
     def _on_lost_race(self, began_at: float) -> None:
+        """
+        Pause after another process has written first. If that has gone on too long, write a quiet request instead.
+
+        `began_at` is when the lost round began.
+        """
         self._lost_races += 1
         self._request_quiet_at = min(self._request_quiet_at, clock.now() + _MAX_RACE_S)
         if clock.now() < self._request_quiet_at:
             backoff(self._lost_races)
             return
         self._request_quiet_at = inf
-        quiet_s = min(
-            1.5 * (clock.now() - began_at), MAX_SLEEP_S
-        )  # for the reply to this write, and one round
+        # Long enough for the reply to this write, and for one round.
+        quiet_s = min(1.5 * (clock.now() - began_at), MAX_SLEEP_S)
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
         data = encode_place(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
         self._store.put(path, None, data, self._request_deadline())
         log_contention(self._path, self._lost_races)
 
-    def _delete_expired(self, survey: RecordsSnapshot, rate_record: str) -> None:
+    def _delete_expired(self, records_snapshot: RecordsSnapshot, rate_record_path: str) -> None:
         """Delete some expired pauses, quiet requests and starts of release 2.3.0."""
-        for path in islice(survey.expired().keys() - {rate_record}, _MAX_DELETES):
-            self._store.remove(path, survey.records[path], self._request_deadline())
+        for path in islice(records_snapshot.expired().keys() - {rate_record_path}, _MAX_DELETES):
+            self._store.remove(path, records_snapshot.records[path], self._request_deadline())
 
     def _create_record(self, calls: list[Call]) -> None:
         """
-        Add an empty rate record, as a reservation adds a place: under its queue lock, and named by that lock's token.
+        Add an empty rate record, unless another process does so first.
 
-        The lock excludes a caller of release 2.3.0 that has counted and not yet written. The new name matters on
-        ZooKeeper, where a record that is created again has its first version again: a late write could match that.
+        It is added as a reservation adds its records: under the lock in which a reservation's callers queue, and
+        named after that lock's token. The lock excludes a caller of release 2.3.0 that has counted and not yet
+        written. The new name matters on ZooKeeper, where a record that is created again has its first version
+        again: a late write could match that.
         """
         sweep_sometimes(self._store, min(call.timeout_s for call in calls))
-        wait_s = min(
-            _QUEUE_LOCK_STEP_S * self._lost_races, MAX_SLEEP_S
-        )  # another process may add it meanwhile
+        # Wait only briefly for the lock, since another process may add the record meanwhile.
+        wait_s = min(_QUEUE_LOCK_STEP_S * self._lost_races, MAX_SLEEP_S)
         deadline = self._request_deadline()
         try:
             with self._store.lock(answer_by=deadline, timeout=wait_s, owner=new_queue_owner(1)) as grant:
@@ -251,6 +285,7 @@ class Writer(SharedWorker):
             self._mark_heard(calls, "")
 
 
-def _sleep(until: float) -> None:
-    if until > clock.now():
-        OneShotEvent().wait_until(until)
+def _sleep(wake_at: float) -> None:
+    """Sleep until the time `wake_at`, by `clock.now`. No call can end this sleep early."""
+    if wake_at > clock.now():
+        OneShotEvent().wait_until(wake_at)

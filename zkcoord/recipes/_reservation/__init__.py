@@ -1,1 +1,5 @@
-"""The parts of `Reservation`: `places` has the records, and `acquire` the algorithm."""
+"""
+The parts of `Reservation`.
+
+`places` has the stored form, `acquire` gets a place, `records` reads and renews places, and `checks` checks arguments.
+"""

@@ -1,11 +1,17 @@
 """
-One call for a place of a reservation.
+Acquires a place of a reservation, and now and then deletes the expired places of other reservations.
 
-Only the holder of the line adds a record, and the server checks that it still holds it. So between its count and its
-write, places can only become fewer. Anybody may renew or delete a record by its version, so a waiter blocks neither.
-`AsyncReservationRecords.add_first_place` is a whole turn in one atomic step, at a moment when the line is empty.
+A reservation has a limited number of *places*. A place belongs to a name, its *holder*, and not to a process. It is
+stored as a *record* with a lifetime and a fencing *token*. A *pause* is a record that lets nobody get a new place.
+Each caller says how many places it allows, and the smallest number counts.
 
-A call that must wait first takes the lock of its name. A second one in line would wait behind others for its own place.
+Callers wait in the queue of an ordinary lock, the *queue lock*. Only the holder of the queue lock adds a record,
+and the server checks that it still holds the lock. So between its count and its write, places can only become
+fewer. Anybody may renew or delete a record by its version, so a waiter blocks neither. On some stores,
+`AsyncReservationRecords.add_first_place` does all this in one atomic request, while the queue is empty.
+
+A call that must wait first acquires a second lock, the *name lock* of its holder. So only one call of a name waits
+in the queue: a second one would wait behind others for a place that its name already has.
 """
 
 import random
@@ -36,23 +42,27 @@ from zkcoord.recipes._reservation.places import (
     unexpired_places,
 )
 
-#: How long a try that sees a free place waits for the line: a caller that has died in it blocks it for a lease. Any
-#: other call waits until its timeout, but long enough for the first waiter's next poll.
+#: Seconds for which a non-blocking acquire that sees a free place waits for the queue lock. A caller that has died
+#: in the queue blocks it until its session or lease expires.
 _TRY_S = 30.0
+#: Any other acquire waits until its timeout, but at least this many seconds: enough for the first waiter's next
+#: poll.
 _LEAST_S = 2.0
 
-#: After its timeout, a caller counts the places again after so many seconds in line. Its later turns have as
-#: many for each caller ahead: short ones would all end before they reach the front.
+#: After its timeout, a caller waits this many seconds for the queue lock before it counts the places again. Its
+#: later waits have this long for each caller ahead: short ones would all end before it reaches the head of the
+#: queue.
 _TURN_S = 0.25
 
-#: The first waiter reads the records again after so many seconds, since a renewal can shorten a place.
+#: Seconds after which the holder of the queue lock reads the records again, since a renewal can shorten a place.
 _AGAIN_S = 5.0
 
-#: One call in so many deletes expired places of other paths: at most twice as many as those calls can add.
+#: One call in this many does a *sweep*: it deletes expired places of other paths.
 _SWEEP_EVERY = 32
+#: The most places that a sweep deletes. That is twice as many as the calls between two sweeps can add.
 _MOST_SWEPT = 64
 
-#: A sweep has so many seconds, or its caller's timeout if that is less. It starts requests only in the first half.
+#: The seconds for a sweep, unless its caller's timeout is shorter. It starts requests only in the first half.
 _SWEEP_S = 1.0
 
 _random = random.SystemRandom()
@@ -60,9 +70,19 @@ _random = random.SystemRandom()
 
 class AsyncPlaceAcquisition:
     """
-    `wait` is the caller's timeout. A `ttl_ms` of 0 never ends. `before_write` may raise, to prevent a write.
+    One call that acquires or renews a place.
 
-    `given_back` has the keys of the places that end with the caller's ``atomic`` block.
+    The *result* of `run` and of most other methods is the token if the holder has a place now. Otherwise it is a
+    list of the unexpired places and pauses.
+
+    Args:
+        places: how many places this caller allows.
+        holder: the name for which the place is acquired.
+        ttl_ms: the place's lifetime; 0 means that it never expires.
+        deadline: the end of the caller's timeout.
+        before_write: called before a place is added or renewed. It may raise, to prevent the write.
+        deferred_releases: the keys of the places that are released when the caller's ``atomic`` block of Django
+            ends.
     """
 
     def __init__(
@@ -84,12 +104,21 @@ class AsyncPlaceAcquisition:
         self._wait = wait
         self._before_write = before_write
         self._given_back = given_back
+        # Until when the call keeps trying for a place that is free, even past its timeout.
         self._patience = wait.at_least(_TRY_S if wait.limit_s == 0 else _LEAST_S)
+        # The grant of the name lock, once this call has acquired it.
         self._name: AsyncGrant | None = None
-        self._ahead = 0  # when it last left the line
+        # How many callers were ahead when this call last left the queue.
+        self._ahead = 0
 
     async def run(self) -> int | list[PlaceRecord]:
-        """Return the token; or, after the timeout, the places and pauses that leave no room."""
+        """
+        Acquire or renew the place, and return its token. If none is free in time, return the places and pauses.
+
+        Raises:
+            AcquireTimeoutError: a place is free, but a caller ahead blocks the queue.
+            ConnectionLostError: the store did not reply in time.
+        """
         try:
             return await self._through_outages()
         finally:
@@ -97,10 +126,11 @@ class AsyncPlaceAcquisition:
                 await self._name.release()
 
     async def _through_outages(self) -> int | list[PlaceRecord]:
-        until = self._limit()
+        """Acquire the place, and start over after a lost connection or a lost queue lock, while there is time."""
+        retry_deadline = self._limit()
         tries = 0
         await sweep_sometimes_async(self._store, self._wait.limit_s)
-        while True:  # each round finds what an earlier one has written
+        while True:  # each attempt finds the place if an earlier one has written it
             try:
                 return await self._after_timeout(await self._until_timeout())
             except (ConnectionLostError, GrantLostError) as error:
@@ -110,58 +140,76 @@ class AsyncPlaceAcquisition:
                 if isinstance(error, GrantLostError):
                     outage = ConnectionLostError("no answer in time", True, note=self._path)
                 tries += 1
-                await wait_out_async(outage, tries, timeout=until)
+                await wait_out_async(outage, tries, timeout=retry_deadline)
 
     def _limit(self) -> Deadline:
+        """Return the deadline for a request: the caller's, or the store's request timeout if that ends later."""
         return self._wait.at_least(self._store.request_timeout_s)
 
     async def _until_timeout(self) -> int | list[PlaceRecord]:
-        # a renewal must not queue
-        found = await self._queue_for_place(0)
+        """
+        Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses.
+        """
+        # Do not wait at first, since a renewal must not queue.
+        result = await self._queue_for_place(0)
         tries = 0
-        while isinstance(found, list) and not self._wait.is_over:
-            has_name = await self._take_name(self._wait.remaining())
-            # A call of this name that has found the line free lacks that lock. Look for it, and then for its place.
-            if has_name and await self._store.queue_head_id(self._holder, self._limit()):
+        while isinstance(result, list) and not self._wait.is_over:
+            has_name_lock = await self._take_name(self._wait.remaining())
+            # A call of this name that has found the queue empty holds the queue lock without the name lock. Check
+            # for such a call first, and only then for the place that it may have added.
+            if has_name_lock and await self._store.queue_head_id(self._holder, self._limit()):
                 tries += 1
                 await backoff_async(tries, timeout=self._wait)
-                found = await self._queue_for_place(0)
+                result = await self._queue_for_place(0)
             else:
-                found = await self._renew_or_add(None)
-                if isinstance(found, list) and has_name:
-                    found = await self._queue_for_place(self._wait.remaining())
-        return found
+                result = await self._renew_or_add(None)
+                if isinstance(result, list) and has_name_lock:
+                    result = await self._queue_for_place(self._wait.remaining())
+        return result
 
-    async def _after_timeout(self, found: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
-        """Go on while a place is free, so that none is called taken."""
-        is_try = self._wait.limit_s == 0
-        turn_s = _TURN_S
-        newest = 0
-        while isinstance(found, list) and has_free_place(found, self._places):
-            has_waited = not is_try or turn_s > _TURN_S
-            if is_try and found and found[-1].token > newest:  # the line moves, so nobody blocks it
-                newest = found[-1].token
+    async def _after_timeout(self, result: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
+        """
+        Continue past the timeout while `result` shows a free place, so that a free place is never reported as
+        taken.
+
+        Return the token, or the places and pauses that leave no place for this call.
+
+        Raises:
+            AcquireTimeoutError: a place stays free, but the queue lock does not become available.
+        """
+        is_non_blocking = self._wait.limit_s == 0
+        queue_wait_s = _TURN_S
+        newest_token = 0
+        while isinstance(result, list) and has_free_place(result, self._places):
+            has_waited = not is_non_blocking or queue_wait_s > _TURN_S
+            # A new place shows that the queue moves, so nobody blocks it.
+            if is_non_blocking and result and result[-1].token > newest_token:
+                newest_token = result[-1].token
                 self._patience = self._patience.at_least(_TRY_S)
             elif has_waited and not has_free_place(
-                found, places_requested_by(await self._store.holder(self._limit()))
+                result, places_requested_by(await self._store.holder(self._limit()))
             ):
-                break  # the first waiter allows fewer places
+                break  # the holder of the queue lock allows fewer places, and is right to wait
             if self._patience.is_over:
-                why = "a place is free, but a caller ahead does not take it; it may have died"
-                raise AcquireTimeoutError(self._path, self._patience.limit_s or 0.0, detail=why)
+                detail = "a place is free, but a caller ahead does not take it; it may have died"
+                raise AcquireTimeoutError(self._path, self._patience.limit_s or 0.0, detail=detail)
             try:
-                found = await self._queue_for_place(min(turn_s, self._patience.positive()))
+                result = await self._queue_for_place(min(queue_wait_s, self._patience.positive()))
             except ConnectionLostError:
-                if (
-                    turn_s >= self._store.request_timeout_s
-                ):  # a shorter turn may end before a slow server answers
+                # A shorter wait may end before a slow server replies, so its error is no sign of an outage.
+                if queue_wait_s >= self._store.request_timeout_s:
                     raise
-                found = await self._renew_or_add(None)  # the turn may have written, and lost the answer
-            turn_s = max(2 * turn_s, _TURN_S * self._ahead)
-        return found
+                # The attempt may have added the place, and lost the reply.
+                result = await self._renew_or_add(None)
+            queue_wait_s = max(2 * queue_wait_s, _TURN_S * self._ahead)
+        return result
 
     async def _queue_for_place(self, timeout: float | None) -> int | list[PlaceRecord]:
-        """Wait in line, and then as the first. Without the line, only look."""
+        """
+        Wait up to `timeout` for the queue lock, and then as its holder for a place.
+
+        Without the lock, only renew the name's place if it has one. Return the token, or the places and pauses.
+        """
         options = {"timeout": timeout, "owner": new_queue_owner(self._places), "label": self._holder}
         try:
             async with self._store.lock(answer_by=self._limit(), **options) as grant:
@@ -169,12 +217,16 @@ class AsyncPlaceAcquisition:
         except AcquireTimeoutError as error:
             self._ahead = error.position
         except GrantLostError as error:
-            if error.reason != "deleted":  # a release of the name does that, and is no outage
+            if error.reason != "deleted":  # a release of this name's place does that, and is no outage
                 raise
         return await self._renew_or_add(None)
 
     async def _take_name(self, timeout: float | None) -> bool:
-        """Return whether this call has its name's lock. Not in a ``with``: its loss must not end the wait."""
+        """
+        Acquire the name lock within `timeout`, unless this call has it. Return whether it has the lock now.
+
+        `run` releases it. It is not held in a ``with`` block, since its loss must not end the wait.
+        """
         if self._name is None:
             path = name_lock_path(self._path, self._holder)
             options = {"owner": new_queue_owner(self._places), "label": self._holder}
@@ -185,74 +237,106 @@ class AsyncPlaceAcquisition:
         return self._name is not None
 
     async def _as_first(self, grant: AsyncGrant) -> int | list[PlaceRecord]:
+        """
+        As the holder of the queue lock, poll until a place is free, and add it. `grant` is that lock's.
+
+        Return the token. Return the places and pauses at the timeout, or if another call has the name lock.
+        """
         while True:
-            found = await self._renew_or_add(grant)
-            if not isinstance(found, list) or self._wait.is_over:
+            result = await self._renew_or_add(grant)
+            if not isinstance(result, list) or self._wait.is_over:
                 break
             if not await self._take_name(0):
                 break  # another call waits for this name
-            until = self._wait.within(min(_AGAIN_S, *(one.remaining or _AGAIN_S for one in found)))
+            reread_deadline = self._wait.within(
+                min(_AGAIN_S, *(place.remaining or _AGAIN_S for place in result))
+            )
             tries = 4
-            known = {one.path for one in found}
-            while not until.is_over:
+            known_paths = {place.path for place in result}
+            # Until a place expires or it is time to read again, poll only the names of the records.
+            while not reread_deadline.is_over:
                 tries += 1
-                await backoff_async(tries, timeout=until)
+                await backoff_async(tries, timeout=reread_deadline)
                 grant.check()
                 names = await self._store.children(self._path, self._limit())
-                if known != set(filter(is_reservation_record, (f"{self._path}/{name}" for name in names))):
+                if known_paths != set(
+                    filter(is_reservation_record, (f"{self._path}/{name}" for name in names))
+                ):
                     break
-        return found
+        return result
 
     async def _renew_or_add(self, grant: AsyncGrant | None) -> int | list[PlaceRecord]:
-        """Renew the name's place, or with the line take a free one. Return its token, or else the others."""
+        """
+        Renew the name's place. If it has none, add one, provided that one is free and the queue lock is held.
+
+        `grant` is that of the queue lock, or None. Expired records are deleted first. Return the place's token, or
+        else the unexpired places and pauses.
+        """
         store = self._store
         while True:
-            survey = await store.read_records("take", self._limit())
-            # An expired place counts until it is gone: its renewal may be under way.
-            ends = [await store.remove(path, one, self._limit()) for path, one in survey.expired().items()]
-            if None in ends:
+            snapshot = await store.read_records("take", self._limit())
+            # An expired place counts until it is deleted, since its renewal may be in progress.
+            removals = [
+                await store.remove(path, stored, self._limit()) for path, stored in snapshot.expired().items()
+            ]
+            if None in removals:  # a record has changed meanwhile
                 continue
-            found = unexpired_places(survey)
-            own = place_held_by(found, self._holder)
-            is_full = not has_free_place(found, self._places)
-            if own is None and is_full and (ending := [one for one in found if one.key in self._given_back]):
-                # The caller would wait for the end of its own block.
-                await store.remove(ending[0].path, ending[0].stored, self._limit())
+            places = unexpired_places(snapshot)
+            own_place = place_held_by(places, self._holder)
+            is_full = not has_free_place(places, self._places)
+            if (
+                own_place is None
+                and is_full
+                and (deferred_places := [place for place in places if place.key in self._given_back])
+            ):
+                # Release that place now, or the caller would wait for the end of its own block.
+                await store.remove(deferred_places[0].path, deferred_places[0].stored, self._limit())
                 continue
-            if own is None and (grant is None or is_full):
-                return found
+            if own_place is None and (grant is None or is_full):
+                return places
             if self._before_write is not None:
                 self._before_write()
-            if own is not None:
-                data = self._record(own.token, taken_ms=own.taken_ms)
-                if await store.put(own.path, own.stored, data, self._limit()):
-                    return own.token
+            if own_place is not None:
+                data = self._record(own_place.token, taken_ms=own_place.taken_ms)
+                if await store.put(own_place.path, own_place.stored, data, self._limit()):
+                    return own_place.token
             elif grant is not None:
                 path = f"{self._path}{PLACE_PREFIX}{grant.token}"
                 await store.add(grant, path, self._record(grant.token), self._limit())
                 return grant.token
 
-    def _record(self, token: int, **more: object) -> bytes:
-        return encode_place(self._path, self._ttl_ms, self._holder, token, self._places, **more)
+    def _record(self, token: int, **extra_fields: object) -> bytes:
+        """Return the data of this holder's place."""
+        return encode_place(self._path, self._ttl_ms, self._holder, token, self._places, **extra_fields)
 
 
 async def sweep_sometimes_async(store: AsyncReservationStore, timeout_s: float | None) -> None:
-    """Each call that may add a place owes this."""
+    """
+    Now and then, delete expired places of nearby reservations. Call this wherever a place may be added.
+
+    `timeout_s` is the caller's timeout, and limits the sweep unless it is 0 or None.
+    """
     sweep_s = min(_SWEEP_S, timeout_s or _SWEEP_S)
-    if _random.randrange(ceil(_SWEEP_EVERY * sweep_s / _SWEEP_S)) == 0:  # short ones come more often
+    if _random.randrange(ceil(_SWEEP_EVERY * sweep_s / _SWEEP_S)) == 0:  # shorter sweeps come more often
         await _sweep_async(store, sweep_s)
 
 
 async def _sweep_async(store: AsyncReservationStore, limit_s: float) -> None:
-    """Delete expired places near the store's path, which nobody may ever ask for again, while samples find some."""
-    until = Deadline(limit_s / 2)
-    limit = Deadline(limit_s)
-    left = _MOST_SWEPT
+    """
+    Delete expired places of reservations near the store's path, which nobody may ever use again.
+
+    It reads random samples until one has no expired place, or its time or its number of deletes is used up.
+    """
+    last_start = Deadline(limit_s / 2)
+    deadline = Deadline(limit_s)
+    deletes_left = _MOST_SWEPT
     with suppress(ZkCoordError):  # they may be another user's, or on a server that is slow or down
         while (
-            left and not until.is_over and (expired := (await store.sample_nearby_records(limit)).expired())
+            deletes_left
+            and not last_start.is_over
+            and (expired := (await store.sample_nearby_records(deadline)).expired())
         ):
-            for path, one in expired.items():
-                if left and not until.is_over:
-                    left -= 1
-                    await store.remove(path, one, limit)
+            for path, stored in expired.items():
+                if deletes_left and not last_start.is_over:
+                    deletes_left -= 1
+                    await store.remove(path, stored, deadline)

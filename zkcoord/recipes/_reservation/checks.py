@@ -1,4 +1,8 @@
-"""The checks of the arguments of a reservation."""
+"""
+Checks the arguments of a reservation, and raises `ConfigError` for a bad one.
+
+A reservation has a limited number of *places*. Each belongs to a name, its *holder*, and expires after its *ttl*.
+"""
 
 from datetime import timedelta
 from math import ceil
@@ -21,18 +25,26 @@ _LONGEST_NAME = 200
 
 
 def check_own_path(path: str) -> str:
-    clean = check_path(path)
+    """Return a reservation's checked path. It must not have a segment that reservations use for their own entries."""
+    checked_path = check_path(path)
     if any(
-        name in f"{clean}/"
-        for name in (f"{QUEUE_LOCK_SUFFIX}/", f"/{NAME_LOCKS_SEGMENT}/", PLACE_PREFIX, PAUSE_PREFIX, "/%now/")
+        reserved_part in f"{checked_path}/"
+        for reserved_part in (
+            f"{QUEUE_LOCK_SUFFIX}/",
+            f"/{NAME_LOCKS_SEGMENT}/",
+            PLACE_PREFIX,
+            PAUSE_PREFIX,
+            "/%now/",
+        )
     ):
         raise ConfigError(
             f"path {path!r:.80} is a part of another reservation: encode it with zkcoord.quote()"
         )
-    return clean
+    return checked_path
 
 
 def check_holder(holder: object) -> str:
+    """Return a holder's name as a plain `str`, even if it is an instance of a subclass."""
     if isinstance(holder, str) and holder.strip() and len(holder) <= _LONGEST_NAME and holder.isprintable():
         return str.__str__(holder)
     raise ConfigError(
@@ -42,6 +54,7 @@ def check_holder(holder: object) -> str:
 
 
 def check_ttl_ms(ttl: object) -> int:
+    """Return a ttl, given in seconds or as a `timedelta`, in milliseconds. None, for no limit, gives 0."""
     ttl_s = optional_seconds("ttl", ttl, is_positive=True) or 0.0
     if ttl_s > LONGEST_TTL_S:
         raise ConfigError("ttl is more than ten years: give seconds, or None for no limit")
@@ -49,5 +62,6 @@ def check_ttl_ms(ttl: object) -> int:
 
 
 def request_deadline(timeout: float | timedelta | None, try_s: float) -> Deadline:
-    limit = Deadline(timeout)
-    return Deadline(try_s) if limit.limit_s == 0 else limit
+    """Return the deadline for a timeout. A timeout of 0 means one attempt, which gets `request_timeout_s`."""
+    deadline = Deadline(timeout)
+    return Deadline(try_s) if deadline.limit_s == 0 else deadline

@@ -1,4 +1,10 @@
-"""The calls of a reservation that do not stand in its line. `UniqueTask` and the command use them, too."""
+"""
+Reads and renews the places of a reservation, without waiting in its queue. `UniqueTask` and the command use this,
+too.
+
+A reservation has a limited number of *places*. A place belongs to a name, its *holder*, and is stored as a *record*
+with a lifetime, the *ttl*, and a fencing *token*. A *pause* is a record that lets nobody get a new place.
+"""
 
 from datetime import timedelta
 from math import inf
@@ -21,43 +27,51 @@ from zkcoord.recipes._reservation.places import (
 
 
 class AsyncReservationRecords:
-    """The records at a path that has been checked. Arguments and errors are as for `AsyncReservation`."""
+    """
+    The records of the reservation at `path`, which the caller has checked.
+
+    Each `timeout` is in seconds: None means no limit, and 0 one attempt. `ConnectionLostError` is raised if the
+    store does not reply in time.
+    """
 
     def __init__(self, client: object, path: str) -> None:
         self._client = client
         self._path = path
 
     async def read_unexpired(self, timeout: float | timedelta | None) -> list[PlaceRecord]:
-        """Return the pauses, and then the places, oldest first."""
+        """Return the unexpired records: the pauses, and then the places, oldest first. Retry during an outage."""
         store = reservation_store_for_async(self._client, self._path)
         tries = 0
-        limit = request_deadline(timeout, store.request_timeout_s)
+        deadline = request_deadline(timeout, store.request_timeout_s)
         while True:
             try:
-                return unexpired_places(await store.read_records("show", limit))
+                return unexpired_places(await store.read_records("show", deadline))
             except ConnectionLostError as error:
                 tries += 1
-                await wait_out_async(error, tries, timeout=limit)
+                await wait_out_async(error, tries, timeout=deadline)
 
     async def add_first_place(
         self, holder: str, ttl: float, timeout: float
     ) -> tuple[list[PlaceRecord], PlaceRecord | None]:
         """
-        As `unexpired_places`. If the path is unused and the store can, the same request adds a place, which is returned
-        too.
+        Read the unexpired records. If the path is unused and the store can, add a place in the same request.
 
-        Unlike an acquire, a request that has failed may still add its place after a release of the name.
+        The new place allows no other. Unlike with an acquire, a request that has failed may still add its place
+        after a release of the name.
+
+        Returns:
+            The pauses and places, including a new one; and the new place, or None if none was added.
         """
         head, tail = data_around_token(self._path, check_ttl_ms(ttl), check_holder(holder))
         store = reservation_store_for_async(self._client, self._path)
-        limit = request_deadline(timeout, store.request_timeout_s)
-        if (answer := await store.add_first_place(head, tail, limit)) is None:
-            return await self.read_unexpired(limit.positive()), None
-        survey, path = answer
-        if not path:
-            return unexpired_places(survey), None
+        deadline = request_deadline(timeout, store.request_timeout_s)
+        if (reply := await store.add_first_place(head, tail, deadline)) is None:
+            return await self.read_unexpired(deadline.positive()), None
+        snapshot, added_path = reply
+        if not added_path:
+            return unexpired_places(snapshot), None
         await sweep_sometimes_async(store, timeout)
-        return unexpired_places(survey), place_of(path, survey.records[path], survey.now_ms)
+        return unexpired_places(snapshot), place_of(added_path, snapshot.records[added_path], snapshot.now_ms)
 
     async def renew(
         self,
@@ -68,43 +82,58 @@ class AsyncReservationRecords:
         if_ttl_ms: int | None = None,
         if_token: int | None = None,
         seen: PlaceRecord | None = None,
-        **more: str,
+        **extra_fields: str,
     ) -> int | None:
         """
-        Return the token. With `if_ttl_ms` or `if_token`, renew only a place whose last write had that value.
+        Give the place of `holder` a new ttl, and return its token.
 
-        `seen` saves the read, unless that place has changed since. `more` has fields, which the next renewal erases.
+        Return None if the holder has no place, a condition does not hold, or the place will be released at the end
+        of the caller's ``atomic`` block of Django.
 
-        An equal write since this call began counts as its own, so a crowd needs only a few.
+        If another caller has written the same data since this call began, that counts as this renewal. So many
+        concurrent renewals need only a few writes.
+
+        Args:
+            if_ttl_ms: renew only if the place's last write had this ttl.
+            if_token: renew only if the place has this token.
+            seen: the place as the caller has read it. It saves the read, unless the place has changed since.
+            extra_fields: further fields to store, which the next renewal erases.
         """
         holder = check_holder(holder)
         ttl_ms = check_ttl_ms(ttl)
         tries = 0
         store = reservation_store_for_async(self._client, self._path)
-        limit = request_deadline(timeout, store.request_timeout_s)
-        blocks = await deferred_releases_async()
+        deadline = request_deadline(timeout, store.request_timeout_s)
+        releases_by_block = await deferred_releases_async()
+        # The server's time of this call's first read, once a write has conflicted.
         began_ms = inf
         while True:
             try:
-                survey = (
+                snapshot = (
                     RecordsSnapshot({seen.path: seen.stored}, 0)
                     if seen
-                    else await store.read_records("renew", limit)
+                    else await store.read_records("renew", deadline)
                 )
-                own = place_held_by(unexpired_places(survey), holder)
+                own_place = place_held_by(unexpired_places(snapshot), holder)
                 seen = None
-                if own is None or any(own.key in block for block in blocks):
+                if own_place is None or any(own_place.key in releases for releases in releases_by_block):
                     return None
-                if if_ttl_ms not in (None, own.ttl_ms) or if_token not in (None, own.token):
+                if if_ttl_ms not in (None, own_place.ttl_ms) or if_token not in (None, own_place.token):
                     return None
                 data = encode_place(
-                    self._path, ttl_ms, holder, own.token, own.places, taken_ms=own.taken_ms, **more
+                    self._path,
+                    ttl_ms,
+                    holder,
+                    own_place.token,
+                    own_place.places,
+                    taken_ms=own_place.taken_ms,
+                    **extra_fields,
                 )
-                is_renewed = own.stored.data == data and own.stored.changed_ms >= began_ms
-                if is_renewed or await store.put(own.path, own.stored, data, limit):
-                    return own.token
-                if survey.now_ms or not ttl_ms:  # 0 = unknown, which matters only with a ttl
-                    began_ms = min(began_ms, survey.now_ms)
+                is_renewed = own_place.stored.data == data and own_place.stored.changed_ms >= began_ms
+                if is_renewed or await store.put(own_place.path, own_place.stored, data, deadline):
+                    return own_place.token
+                if snapshot.now_ms or not ttl_ms:  # a time of 0 is unknown, which matters only with a ttl
+                    began_ms = min(began_ms, snapshot.now_ms)
             except ConnectionLostError as error:
                 tries += 1
-                await wait_out_async(error, tries, timeout=limit)
+                await wait_out_async(error, tries, timeout=deadline)

@@ -2,8 +2,11 @@
 """
 The dead letters of a work queue: items that failed too often. `WorkQueue` and `zkcoord dead` both use this.
 
-One transaction deletes a dead letter and creates its new item, so no interruption or race loses or doubles it. Two dead
-letters can have the same id, if `put` has added their item twice.
+To *revive* a dead letter puts it back into the queue, and to *discard* it deletes it. An *entry* is the parsed name
+of a dead letter's znode.
+
+One transaction deletes a dead letter and creates its new item, so no interruption or race loses or doubles it. Two
+dead letters can have the same id, if `put` has added their item twice.
 """
 
 from collections.abc import Sequence
@@ -24,13 +27,13 @@ class DeadLetters:
     def __init__(self, layout: QueueLayout) -> None:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
-        # Of an earlier listing, so that calls for many ids need only one.
+        # The entries of the last listing by item id, so that calls for many ids need only one listing.
         self._by_id: dict[str, list[ItemName]] = {}
 
     def read(self, limit: int, deadline: Deadline) -> list[tuple[ItemName, bytes]]:
-        """Return the first dead items, each with its data."""
-        found = self._fetch((self.converted_entries(deadline))[:limit], deadline)
-        return [(entry, node.data) for entry, node in found.items()]
+        """Return up to `limit` dead letters, each with its data, by priority and then oldest first."""
+        node_by_entry = self._fetch((self.converted_entries(deadline))[:limit], deadline)
+        return [(entry, node.data) for entry, node in node_by_entry.items()]
 
     def revive(self, item_id: str, deadline: Deadline) -> bool:
         """Put a dead item back into the queue; False if there is none with that id."""
@@ -46,7 +49,9 @@ class DeadLetters:
         return sorted(entry for name in names if (entry := parse_item_name(name) or parse_old(name)))
 
     def converted_entries(self, deadline: Deadline) -> list[ItemName]:
-        """Return `entries`, after creating the queue or converting it from version 1."""
+        """
+        Return all dead letters, after creating the queue or converting it from version 1 where that is needed.
+        """
         self._layout.ensure_for_reading(deadline)
         entries = self.entries(deadline)
         names = (entry.name for entry in entries)
@@ -61,83 +66,109 @@ class DeadLetters:
         return {entry: node for entry, node in zip(entries, nodes, strict=True) if node}
 
     def remove(self, entries: Sequence[ItemName], deadline: Deadline, *, revives: bool) -> list[ItemName]:
-        """Revive or discard some of `converted_entries`. Return them, except those that another client has changed."""
-        done: list[ItemName] = []
-        unsure: set[ItemName] = set()  # the answer to their transaction was lost
-        most = len(entries)  # in one transaction
+        """
+        Revive dead letters, or discard them if `revives` is False. `entries` come from `converted_entries`.
+
+        Returns:
+            The entries that were removed. Those that another client has removed or changed are left out. An entry
+            that is gone after a lost reply counts as removed.
+
+        Raises:
+            ConnectionLostError: the deadline has passed, or the login was refused. Some entries may have been
+                removed.
+        """
+        removed: list[ItemName] = []
+        maybe_removed: set[ItemName] = set()  # the reply to their transaction was lost
+        max_batch_size = len(entries)
         while entries:
-            some: dict[ItemName, bytes] = {}
+            batch: dict[ItemName, bytes] = {}
             try:
                 if revives:
                     nodes = self._fetch(entries, deadline)
                     present = set(nodes)
-                    found = {entry: node.data for entry, node in nodes.items() if not node.stat.numChildren}
-                else:  # even a stat would need the permission to read
-                    present = set(self.entries(deadline) if unsure else entries)
-                    found = {entry: b"" for entry in entries if entry in present}
-                done += [entry for entry in entries if entry in unsure and entry not in present]
-                entries = list(found)
-                while some := self._fitting(entries[:most], found):
-                    if self._commit(some, deadline, revives):
-                        done += some
+                    data_by_entry = {
+                        entry: node.data for entry, node in nodes.items() if not node.stat.numChildren
+                    }
+                else:
+                    # Read no dead letter, since even its stat would need the permission to read.
+                    present = set(self.entries(deadline) if maybe_removed else entries)
+                    data_by_entry = {entry: b"" for entry in entries if entry in present}
+                removed += [entry for entry in entries if entry in maybe_removed and entry not in present]
+                entries = list(data_by_entry)
+                while batch := self._fitting(entries[:max_batch_size], data_by_entry):
+                    if self._commit(batch, deadline, revives):
+                        removed += batch
                     elif revives:
                         break  # the next read shows which one has changed
-                    elif len(some) > 1:
-                        most = 1  # try each alone, and skip those that fail
+                    elif len(batch) > 1:
+                        max_batch_size = 1  # try each alone, and skip those that fail
                         continue
-                    entries = entries[len(some) :]
+                    entries = entries[len(batch) :]
             except ConnectionLostError as error:
-                unsure.update(some if error.maybe_applied else ())
+                maybe_removed.update(batch if error.maybe_applied else ())
                 if deadline.is_over or isinstance(error, LoginRefusedError):
-                    error.maybe_applied = bool(unsure)
+                    error.maybe_applied = bool(maybe_removed)
                     raise
-        for priority in _priorities(done) if revives else ():
+        for priority in _priorities(removed) if revives else ():
             self._layout.on_put(priority)
-        return done
+        return removed
 
     def _remove_one(self, item_id: str, deadline: Deadline, *, revives: bool) -> bool:
-        """Remove one dead item with this id. Only a new listing can show that there is none."""
-        known = self._by_id
+        """
+        Revive or discard one dead letter with this id. Return False if there is none.
+
+        It tries the cached listing first. Only a new listing can show that there is no such dead letter.
+        """
+        entries_by_id = self._by_id
         for is_fresh in (False, True):
             if is_fresh:
-                known = _by_id(self.converted_entries(deadline))
-                self._by_id = known
-            copies = known.get(str(item_id), [])
+                entries_by_id = _by_id(self.converted_entries(deadline))
+                self._by_id = entries_by_id
+            copies = entries_by_id.get(str(item_id), [])
             for entry in copies:
-                try:  # After a lost reply, a name that was gone before would count as discarded.
+                try:
+                    # Skip a cached entry that is gone: after a lost reply, it would count as discarded.
                     if not (is_fresh or revives or self._fetch([entry], deadline)):
                         continue
-                except ConfigError:  # it may not be read, so the new listing decides
+                except ConfigError:  # the dead letter may not be read, so the new listing decides
                     break
                 if self.remove([entry], deadline, revives=revives):
                     if entry is copies[-1]:
-                        known.pop(item_id, None)
+                        entries_by_id.pop(item_id, None)
                     return True
         return False
 
-    def _fitting(self, entries: Sequence[ItemName], found: dict[ItemName, bytes]) -> dict[ItemName, bytes]:
-        """Return the first entries that fit into one transaction, with their data."""
-        some: dict[ItemName, bytes] = {}
+    def _fitting(
+        self, entries: Sequence[ItemName], data_by_entry: dict[ItemName, bytes]
+    ) -> dict[ItemName, bytes]:
+        """
+        Return the first entries that fit into one transaction, with their data: at least one, if there is any.
+        """
+        batch: dict[ItemName, bytes] = {}
         size = 0
         for entry in entries:
-            size += 2 * len(self._directory + entry.name) + len(found[entry])
-            if some and size > _TRANSACTION_BYTES:
+            size += 2 * len(self._directory + entry.name) + len(data_by_entry[entry])
+            if batch and size > _TRANSACTION_BYTES:
                 break
-            some[entry] = found[entry]
-        return some
+            batch[entry] = data_by_entry[entry]
+        return batch
 
-    def _commit(self, some: dict[ItemName, bytes], deadline: Deadline, revives: bool) -> bool:
-        """Remove all of these, or none. False if one of them, or the directory of a priority, was deleted."""
+    def _commit(self, batch: dict[ItemName, bytes], deadline: Deadline, revives: bool) -> bool:
+        """
+        Revive or discard a batch of dead letters in one transaction.
+
+        Return False, with nothing changed, if one of them or the directory of a priority was deleted.
+        """
 
         def write(writes: Any) -> None:
-            for entry, data in some.items():
+            for entry, data in batch.items():
                 writes.delete(f"{self._directory}/{entry.name}")
                 if revives:
                     self._layout.add_to_transaction(
                         {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
                     )
 
-        for priority in _priorities(some) if revives else ():
+        for priority in _priorities(batch) if revives else ():
             self._layout.ensure_directories(deadline, f"items/{priority}")
         if znodes.transaction(write, **self._layout.call_options(deadline)):
             return True

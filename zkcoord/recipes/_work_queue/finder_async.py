@@ -1,4 +1,14 @@
-"""Finds the next free item of a work queue, and waits for one."""
+"""
+Finds the next free item of a work queue and claims it, or waits until there is one.
+
+Items are znodes in ``PATH/items/PRIORITY``. A *claim* is an ephemeral znode with the item's name in
+``PATH/claims``, which gives the item to one consumer. Claims are written under a read lock that all consumers
+share. An item is *free* if it has no claim and its delay has passed.
+
+A *listing* is the cached and watched list of a directory's children. A *claimer* is one call that searches for an
+item. A *pool* is the workers of one call of the queue's ``run``. An *old item* is one that version 1 of the queue
+has put directly into ``PATH/items``.
+"""
 
 import logging
 import os
@@ -39,73 +49,102 @@ from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 
-#: A consumer that lost the race for an item picks at random from the first ones: twice as many each time, up to WIDEST.
+#: A consumer that has lost the race for an item picks at random among the first items: among twice as many after
+#: each lost race, up to this many.
 WIDEST = 1000
 
-#: With so many claims under way, the next waiter is woken only after this one. Heartbeats would queue behind a flood.
+#: With this many claims in progress, a claimer wakes the next one only after its own claim is written. Heartbeats
+#: would queue behind a flood of requests.
 MOST_AT_ONCE = 32
 
-#: Least time to write a claim and read its item, in seconds.
+#: Writing a claim and reading its item get at least this many seconds, even past the caller's timeout.
 CLAIM_S = 1.0
 
-#: What a `claim` says if it has found the queue empty, and if it has not.
+#: The detail of a timeout if the queue was found empty.
 _NO_ITEM = "there was no item to claim"
+#: The detail of a timeout otherwise.
 _UNFINISHED = "the queue may have items, but the requests to find and claim one did not finish"
 
 
 def _is_about_item(error: ConfigError) -> bool:
-    """Return whether a claim was refused at its item, and not at the directory of all claims, its first write."""
+    """
+    Return whether a claim was refused because of its item.
+
+    False means that its first write was refused, which is that to the directory of all claims.
+    """
     cause = error.__cause__
     return not isinstance(cause, TransactionError) or bool(cause.index)
 
 
 class AsyncItemFinder:
-    """The listings of one queue object, and the claimers that wait for them to change."""
+    """
+    Finds and claims items for one queue object. It has the listings, and the claimers that wait for them to change.
+
+    Attributes:
+        waiters: the claimers that wait in `claim`.
+        listeners: called after each change. They belong to the pools, which have waiters of their own.
+    """
 
     def __init__(self, layout: AsyncQueueLayout, claims: AsyncClaimManager) -> None:
         self._layout = layout
         self._path = layout.path
         self._claims = claims
         self.waiters = AsyncClaimerQueue()
-        self.listeners: set[Callable[[], None]] = set()  # the pools, which have waiters of their own
+        self.listeners: set[Callable[[], None]] = set()
+        # Lets concurrent claimers share the request that confirms that the listings are still valid.
         self._confirming = AsyncSharedRead()
-        self._trying: dict[str, ItemClaim] = {}  # the names of items that tasks are claiming now
+        # The claims that this object is writing now, by the item's name.
+        self._trying: dict[str, ItemClaim] = {}
         self._taken = AsyncChildrenCache(f"{self._path}/claims", self.wake, small=0)
         self._priorities = AsyncChildrenCache(f"{self._path}/items", self.wake)
-        self._listings: dict[str, AsyncChildrenCache] = {}  # of the items, by priority
+        # The listings of the items, by the name of their priority's directory.
+        self._listings: dict[str, AsyncChildrenCache] = {}
+        # Among how many of the first free items a claimer picks at random.
         self._spread = 1
-        self._alone_from = 0.0  # until then, other consumers are expected to take items
+        # Until this time, other consumers are expected to compete for items.
+        self._alone_from = 0.0
 
     async def claim(self, timeout: float | timedelta | None) -> ItemClaim:
-        """Wait for a free item, and claim it."""
+        """
+        Wait for a free item, and claim it.
+
+        Raises:
+            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised
+                instead.
+        """
         began = clock.now()
         deadline = Deadline(timeout)
-        looks = Deadline.for_try(timeout, self._layout.client)
+        search_deadline = Deadline.for_try(timeout, self._layout.client)
         client = Coordinator.of(self._layout.client)
         claimer = AsyncClaimer(self.waiters)
-        has_looked = False
-        first_by = looks.at_least(client.try_s) if client.client.connected else looks
+        has_searched = False
+        # The first search gets a request's full time, so that a short timeout works with a distant server.
+        cached_search_deadline = (
+            search_deadline.at_least(client.try_s) if client.client.connected else search_deadline
+        )
         try:
             while True:
                 claimer.join()
-                looked_at = clock.wall()
+                searched_at = clock.wall()
                 try:
-                    if claimed := await self.claim_first_free(claimer, first_by, 0.0):
+                    # Search in the cached listings first, and then in listings that are newer than this call.
+                    if claimed := await self.claim_first_free(claimer, cached_search_deadline, 0.0):
                         return claimed
-                    first_by = looks
-                    has_looked = True
-                    if claimed := await self.claim_first_free(claimer, looks, began):
+                    cached_search_deadline = search_deadline
+                    has_searched = True
+                    if claimed := await self.claim_first_free(claimer, search_deadline, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
-                    if error.is_passing_refusal or isinstance(error, LoginRefusedError):  # else see below
+                    # A timeout or an outage is retried, and is reported below once the deadline has passed.
+                    if error.is_passing_refusal or isinstance(error, LoginRefusedError):
                         raise
                 if deadline.is_over:
-                    why = _NO_ITEM if has_looked and not self.may_have_item() else _UNFINISHED
-                    busy = WaitTimeoutError(self._path, clock.now() - began, why)
-                    raise Coordinator.of(self._layout.client).error_for(busy)
-                # The others look only in case the first one hangs.
+                    detail = _NO_ITEM if has_searched and not self.may_have_item() else _UNFINISHED
+                    timeout_error = WaitTimeoutError(self._path, clock.now() - began, detail)
+                    raise Coordinator.of(self._layout.client).error_for(timeout_error)
+                # The first waiter searches for all. The others search only in case it hangs.
                 wait_s = (
-                    self.next_check_in_s(looked_at) if self.waiters.is_first(claimer) else RELIST_INTERVAL_S
+                    self.next_check_in_s(searched_at) if self.waiters.is_first(claimer) else RELIST_INTERVAL_S
                 )
                 await claimer.woken.wait(deadline.within(wait_s))
         finally:
@@ -121,27 +160,40 @@ class AsyncItemFinder:
         )
 
     def next_check_in_s(self, looked_at: float) -> float:
-        """Return the seconds until a listing is due, or an item that was not at `looked_at` (wall time)."""
-        return min(each.next_check_in_s(looked_at) for each in self._all_listings())
+        """
+        Return the seconds until a listing is due, or until a delayed item is, whichever comes first.
+
+        Items that were due at `searched_at`, the wall time of the caller's last search, do not count.
+        """
+        return min(listing.next_check_in_s(looked_at) for listing in self._all_listings())
 
     def may_have_item(self) -> bool:
         """Return whether the listings show a free item, or have missed a change that may have brought one."""
-        taken = set() if self._taken.is_outdated else self._taken.names
-        items = map(self._listings.get, self._priorities.names)
+        claimed_names = set() if self._taken.is_outdated else self._taken.names
+        item_listings = map(self._listings.get, self._priorities.names)
         return self._priorities.is_outdated or any(
-            one is None or one.is_outdated or one.pick(taken, 1) for one in items
+            listing is None or listing.is_outdated or listing.pick(claimed_names, 1)
+            for listing in item_listings
         )
 
     def _all_listings(self) -> list[AsyncChildrenCache]:
+        """Return the listings of the claims, of the priorities, and of the items of each known priority."""
         return [self._taken, self._priorities, *filter(None, map(self._listings.get, self._priorities.names))]
 
     async def claim_first_free(
         self, claimer: AsyncClaimer, deadline: Deadline, since: float
     ) -> ItemClaim | None:
         """
-        Claim the first free item; None if listings made after `since` have none. Retries after a lost connection.
+        Claim the first free item; return None if there is none.
 
-        With 0, listings that no watch has outdated are good enough, which saves their round trips.
+        It retries after a lost connection or a refusal until the deadline, and after a loss of the read lock.
+
+        Args:
+            since: only listings that began after this time are trusted. With 0, any listing that no watch has
+                outdated is good enough, which saves round trips.
+
+        Raises:
+            AcquireCancelledError: the queue was closed, or the claimer's pool was stopped.
         """
         self._claims.nack_callers_lost_claims()
         refusals = 0
@@ -151,7 +203,7 @@ class AsyncItemFinder:
                 await self._layout.ensure_directories(self._step(deadline))  # connects
                 return await self._find(claimer, deadline, since)
             except GrantLostError:
-                continue  # the next try acquires the read lock again
+                continue  # the next attempt acquires the read lock again
             except NoNodeError:
                 self._layout.forget_directories()  # the queue was deleted
             except LoginRefusedError:
@@ -175,33 +227,38 @@ class AsyncItemFinder:
             raise AcquireCancelledError(self._path, "cancelled")
 
     def _step(self, deadline: Deadline) -> Deadline:
-        """Return how long to try before checking whether the queue was closed."""
-        is_up = Coordinator.of(self._layout.client).client.connected
-        return deadline.within(self._step_s() if is_up else CLOSE_CHECK_INTERVAL_S)
+        """Return the deadline for the next requests, after which the caller checks whether the queue was closed."""
+        is_connected = Coordinator.of(self._layout.client).client.connected
+        return deadline.within(self._step_s() if is_connected else CLOSE_CHECK_INTERVAL_S)
 
     def _step_s(self) -> float:
         """Return enough time for some round trips to any server on which the session can live."""
         return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
 
     async def _find(self, claimer: AsyncClaimer, deadline: Deadline, since: float) -> ItemClaim | None:
-        """Claim the first free item, by listings made after `since`."""
-        by = self._layout.call_options(self._step(deadline))
-        is_entered = self._claims.holds_read_lock
+        """
+        Search the priorities in order, and claim the first free item; return None if there is none.
+
+        Listings that are due, or began before `since`, are renewed first. Old items are converted on the way.
+        """
+        call_options = self._layout.call_options(self._step(deadline))
+        holds_read_lock = self._claims.holds_read_lock
         began = clock.now()
-        # Without competition, the changes are its own. If that is wrong, one claim fails.
-        is_alone = not since and is_entered and began >= self._alone_from
-        await AsyncChildrenCache.revalidate(self._all_listings(), since, self._confirming, **by)
-        if not is_entered:  # after a loss, its own claims have gone
-            await AsyncChildrenCache.revalidate([self._taken], began, self._confirming, **by)
+        # Without competing consumers, the changes are this object's own, so some listings can be skipped. If that
+        # guess is wrong, one claim fails.
+        is_alone = not since and holds_read_lock and began >= self._alone_from
+        await AsyncChildrenCache.revalidate(self._all_listings(), since, self._confirming, **call_options)
+        if not holds_read_lock:  # after a loss of the lock, this object's own claims are gone
+            await AsyncChildrenCache.revalidate([self._taken], began, self._confirming, **call_options)
         if self._taken.names or not is_alone:
-            await self._taken.read(since if is_entered else began, **by)
-        await self._priorities.read(since, **by)
+            await self._taken.read(since if holds_read_lock else began, **call_options)
+        await self._priorities.read(since, **call_options)
         if await move_old_async(
-            self._path, "items", self._priorities.names, self._layout.client, by["timeout"]
+            self._path, "items", self._priorities.names, self._layout.client, call_options["timeout"]
         ):
             since = clock.now()
             self._priorities.mark_changed()
-            await self._priorities.read(since, **by)
+            await self._priorities.read(since, **call_options)
         for name in filter(parse_old, {*self._listings} - self._priorities.names):
             self._listings.pop(name, None)
         for name in sorted(self._priorities.names):
@@ -209,35 +266,40 @@ class AsyncItemFinder:
                 name, AsyncChildrenCache(f"{self._path}/items/{name}", self.wake)
             )
             if not (is_alone and listing.has_known_free_item(self._taken.names | {*self._trying})):
-                await listing.read(since, **by)
+                await listing.read(since, **call_options)
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
             while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
                 if claimed := await self._claim(claimer, entry, listing, deadline):
                     return claimed
-                await listing.read(0.0, **by)
+                await listing.read(0.0, **call_options)
         return None
 
     async def _claim(
         self, claimer: AsyncClaimer, entry: ItemName, listing: AsyncChildrenCache, deadline: Deadline
     ) -> ItemClaim | None:
-        """Claim an item; None if another consumer or task has it, or it cannot be claimed."""
+        """
+        Claim one item. Return None if another consumer or task has it, or it is gone or has no attempt left.
+
+        If the server refuses the claim because of permissions or the like, log that, skip the item from now on, and
+        return None. A pool that may write no claims at all gets the `ConfigError` instead.
+        """
         self._check(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
-        lost = await self._claims.acquire_read_lock(self._step(deadline).within(self._step_s() / 2))
+        loss_signal = await self._claims.acquire_read_lock(self._step(deadline).within(self._step_s() / 2))
         if entry.name in self._taken.names:  # another task has claimed it meanwhile
             return None
         deadline = self._step(deadline).at_least(CLAIM_S)
         client = Coordinator.of(self._layout.client)
-        mark = os.urandom(16)
-        claimed = ItemClaim(entry, listing, lost.grant, lost, AsyncEvent(), client, mark)
+        claim_data = os.urandom(16)
+        claimed = ItemClaim(entry, listing, loss_signal.grant, loss_signal, AsyncEvent(), client, claim_data)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:
             if self._trying.setdefault(entry.name, claimed) is not claimed:
                 return None
             if len(self._trying) < MOST_AT_ONCE:
-                claimer.leave()  # only now: the next one would pick the same item
+                claimer.leave()  # only now, or the next waiter would pick the same item
             if not await self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
                 self._alone_from = clock.now() + RELIST_INTERVAL_S
@@ -250,7 +312,7 @@ class AsyncItemFinder:
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
             if claimed.is_pooled and isinstance(error, ConfigError) and not _is_about_item(error):
-                raise  # a pool would pass each item over for good
+                raise  # otherwise the pool would skip every item for good
             event = as_event("queue.claim_refused", path=self._path, item=entry.id, error=str(error))
             log.warning("%s: cannot work on %s: %s", self._path, entry.name, error, extra=event)
             listing.done.add(entry.name)
@@ -262,19 +324,19 @@ class AsyncItemFinder:
                 finally:
                     del self._trying[entry.name]
                 if claimed.is_ended_or_lost:
-                    self.wake()  # the others have passed this item over, and it may be free
+                    self.wake()  # other claimers have skipped this item, and it may be free
 
     def on_item_added(self, priority: str) -> None:
-        """Note that this object has added an item, before the watch says so."""
+        """Mark a listing as outdated because this object has added an item, without waiting for the watch event."""
         self._listings.get(priority, self._priorities).mark_changed()
 
     def on_claim_deleted(self, name: str) -> None:
-        """Note that this object has deleted a claim, before the watch says so."""
+        """Remove a claim that this object has deleted from the listing, without waiting for the watch event."""
         self._taken.set_present(name, is_there=False)
         self.wake()
 
     def wake(self) -> None:
-        """Have a waiting claimer look again. From any thread."""
+        """Make the first waiting claimer search again, and notify the pools. Safe from any thread."""
         self.waiters.wake()
         for listener in list(self.listeners):
             listener()

@@ -1,11 +1,17 @@
 """
-The line of idle pools: a semaphore whose holders watch the queue, so that an item does not wake every process.
+Limits how many idle processes watch a work queue, so that a new item does not wake every process.
 
-The line only saves work. A pool without a permit looks for itself every few seconds, and one that cannot use the line
-watches without a permit. A pool stands in line on a thread or task of its own, so no worker ever waits for it.
+A *pool* is the workers of one call of the work queue's ``run``. While a pool has an idle worker, it waits for a
+permit of a semaphore. A pool that has a permit *watches*: it searches for an item after each change of the work
+queue.
 
-The line has a price. Among only a few processes, an item takes more requests. A burst reaches the idle processes two
-at a time. If both holders hang, an item waits until another process polls, which each does every 3 to 7 s.
+The semaphore only saves work. A pool without a permit polls every few seconds, and one that cannot use the
+semaphore watches without a permit. A pool waits for its permit on a thread or task of its own, so no worker ever
+waits for it.
+
+The semaphore has a price. Among only a few processes, an item takes more requests. A burst reaches the idle
+processes two at a time. If both holders hang, an item waits until another process polls, which each does every 3 to
+7 s.
 """
 
 import logging
@@ -32,36 +38,39 @@ log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 #: With two, one pool watches while the other passes its permit on, or hangs.
 PERMITS = 2
 
-#: Longest time to hold a permit, to wait for one, or to do without the line, in seconds. To monitoring that does not
-#: know the line, a long hold or wait would look like a lock that is stuck.
+#: The longest time to hold a permit, to wait for one, or to watch without one after a refusal, in seconds. To
+#: monitoring that does not know this semaphore, a long hold or wait would look like a lock that is stuck.
 TURN_S = 60.0
 
-#: Seconds until the line is tried again after an outage.
+#: Seconds until the semaphore is tried again after an outage.
 AGAIN_S = 1.0
 
 
 class AsyncIdlePoolQueue:
     """
-    One pool's place in the line.
+    Acquires and releases the semaphore for one pool, as its workers become idle and busy.
 
     Args:
-        name: shown to operators.
+        name: shown to operators among the semaphore's holders and waiters.
         on_turn: called when the pool begins to watch.
 
     Attributes:
-        is_watching: whether the pool should look at the queue after each change.
+        is_watching: whether the pool should search for an item after each change of the work queue.
     """
 
     def __init__(self, layout: AsyncQueueLayout, name: str | None, on_turn: Callable[[], None]) -> None:
         self.is_watching = False
         self._path = layout.path
-        # Below `consumers`: directly below a deleted queue, it would make that path look like another recipe's.
+        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another
+        # recipe's.
         self._semaphore = AsyncZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
         self._on_turn = on_turn
         self._idle: set[object] = set()  # the workers that have found nothing
+        # Set when a condition of `_wait_for` may have changed.
         self._news = AsyncEvent()
+        # Whether a worker has claimed an item since the permit was acquired.
         self._has_item = False
         self._has_warned = False
         self._is_stopped = False
@@ -69,26 +78,33 @@ class AsyncIdlePoolQueue:
             self._acquiring: Any = None  # the task, while it waits for a permit
 
     def on_worker_idle(self, worker: object) -> None:
-        """Note that a worker has found no item."""
+        """Record that a worker has found no item."""
         if worker not in self._idle:
             self._idle.add(worker)
             self._news.set()
 
     def on_worker_busy(self, worker: object) -> None:
-        """Note that a worker has got an item. That ends the pool's turn, which spreads the items over all pools."""
+        """
+        Record that a worker has claimed an item.
+
+        The pool then releases its permit, which spreads the items over all pools.
+        """
         self._idle.discard(worker)
         self._has_item = True
         if self.is_watching:
             self._news.set()
 
     def stop(self) -> None:
-        """Give the permit up, and take no other. From any thread; does not wait."""
+        """Make `queue_while_idle` release its permit and return. Safe from any thread; does not wait."""
         self._is_stopped = True
         self._news.set()
 
     def cancel(self) -> None:
-        """End the wait for a permit, after `stop`. Call it until `queue_while_idle` has ended: that wait may not have
-        begun."""
+        """
+        Cancel a wait for a permit, after `stop`.
+
+        Call this repeatedly until `queue_while_idle` has ended, since the wait may not have begun yet.
+        """
         if ASYNC:
             acquiring, self._acquiring = self._acquiring, None
             if acquiring is not None:
@@ -97,7 +113,9 @@ class AsyncIdlePoolQueue:
             self._semaphore.cancel()
 
     async def queue_while_idle(self) -> None:
-        """Stand in line whenever a worker is idle, until `stop`."""
+        """
+        Wait for a permit and watch, whenever a worker is idle, until `stop`. After an error, watch without one.
+        """
         hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
             if not self._idle:
@@ -115,6 +133,12 @@ class AsyncIdlePoolQueue:
                     await self._watch(lambda: False, AGAIN_S)
 
     async def _take_turn(self) -> None:
+        """
+        Acquire a permit, and watch until a worker claims an item, none is idle, or the time for a permit is up.
+
+        Raises:
+            AcquireTimeoutError: no permit became free in time.
+        """
         if ASYNC:
             self._acquiring = current()
             try:
@@ -130,6 +154,7 @@ class AsyncIdlePoolQueue:
             await grant.release()
 
     async def _watch(self, is_over: Callable[[], bool], limit_s: float) -> None:
+        """Let the pool watch until `is_done` returns True, `timeout_s` has passed, or `stop` is called."""
         self.is_watching = True
         try:
             self._on_turn()
@@ -137,8 +162,11 @@ class AsyncIdlePoolQueue:
         finally:
             self.is_watching = False
 
-    async def _wait_for(self, condition: Callable[[], bool], limit_s: float | None) -> None:
-        deadline = Deadline(limit_s)
+    async def _wait_for(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
+        """
+        Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout.
+        """
+        deadline = Deadline(timeout_s)
         while True:
             self._news = AsyncEvent()
             if self._is_stopped or condition() or not await self._news.wait(deadline):
@@ -146,14 +174,19 @@ class AsyncIdlePoolQueue:
 
     @staticmethod
     def _is_refusal(error: ZkCoordError) -> bool:
-        """Return whether an error may concern only the line. The workers meet an outage or a closed client, too."""
+        """
+        Return whether an error may concern only the semaphore, and so needs a warning.
+
+        An outage or a closed client does not, since the workers get that error, too.
+        """
         return error.is_passing_refusal or not isinstance(error, ConnectionLostError | AcquireCancelledError)
 
     def _warn(self, error: ZkCoordError) -> None:
+        """Log that the semaphore cannot be used, once until it works again."""
         if not self._has_warned:
-            why = explain(error)
+            reason = explain(error)
             self._has_warned = True
-            event = as_event("queue.line_refused", path=self._path, error=why)
+            event = as_event("queue.line_refused", path=self._path, error=reason)
             log.warning(
-                "queue.line_refused: %s: each item wakes this process: %s", self._path, why, extra=event
+                "queue.line_refused: %s: each item wakes this process: %s", self._path, reason, extra=event
             )

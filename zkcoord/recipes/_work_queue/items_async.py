@@ -1,7 +1,9 @@
 """
-The items of a work queue, as a consumer knows them, and which one it tries next.
+The names of a work queue's items, and a consumer's cache of them, from which it picks the item to claim next.
 
-Only `recipes.work_queue` uses this.
+An item is a znode in the directory of its priority. Its name has all that is needed to order and pick items, so a
+consumer only lists the names. A *listing* is one read of a znode's children, or the cache that keeps the result. To
+*claim* an item is to reserve it for one consumer. An item is *due* once its delay has passed.
 """
 
 import math
@@ -23,25 +25,29 @@ from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats_async import children_and_stat_async, stats_async
 from zkcoord.recipes._work_queue.shared_reads_async import AsyncSharedRead
 
-#: Up to SMALL names are listed after each change; more names for at most 1/LISTING_SHARE of the time. The pause is
-#: limited, since an outage can make a listing take many seconds.
+#: A directory with up to this many children is listed again after each change.
 SMALL = 100
+#: After listing a larger directory, a consumer pauses this many times as long as the listing took.
 LISTING_SHARE = 20
+#: The longest such pause, in seconds. It is limited, since an outage can make a listing take many seconds.
 LONGEST_PAUSE_S = 10.0
 
-#: Longest wait for a watch event before listing again, and for a server before checking whether the queue was closed.
+#: Seconds without a watch event after which a directory is listed again.
 RELIST_INTERVAL_S = 5.0
+#: Seconds to wait for a connection before checking whether the queue was closed.
 CLOSE_CHECK_INTERVAL_S = 0.5
 
 
 class ItemName(NamedTuple):
-    """The parts of an item's name, ``PRIORITY-DUE-BEFORE-ID-SEQUENCE``. Entries sort in the order of the queue."""
+    """
+    The parts of an item's name, ``PRIORITY-DUE-ATTEMPTS-ID-SEQUENCE``. These tuples sort in the order of the queue.
+    """
 
     priority: int
     sequence: int
     name: str
     due_ms: int  # wall time before which it cannot be claimed; 0 = no delay
-    earlier_attempts: int  # attempts made under earlier names
+    earlier_attempts: int  # an item gets a new name when it is delayed: the attempts under earlier names
     id: str
 
 
@@ -49,12 +55,12 @@ _NAME = re.compile(r"(\d{4})-(\d{1,15})-(\d{1,9})-([0-9a-f]{24})-(\d{10}|-\d{9,1
 
 
 def parse_item_name(name: str) -> ItemName | None:
-    """Return the parts of a name; None if it is not an item's."""
+    """Return the parts of an item's name; None if `name` does not have that form."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
-    priority, due_ms, before, item_id, sequence = match.groups()
-    return ItemName(int(priority), int(sequence), name, int(due_ms), int(before), item_id)
+    priority, due_ms, earlier_attempts, item_id, sequence = match.groups()
+    return ItemName(int(priority), int(sequence), name, int(due_ms), int(earlier_attempts), item_id)
 
 
 def item_prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
@@ -63,12 +69,17 @@ def item_prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
 
 
 def item_prefix_of(name: str) -> str:
-    """Return the `item_prefix` of an item's name."""
+    """Remove the sequence number from an item's full name."""
     return "-".join(name.split("-", 4)[:4]) + "-"
 
 
 def due_ms_after(delay: object) -> int:
-    """Return the wall time after a delay; 0 for no delay."""
+    """
+    Return the wall time, in milliseconds, at which a delay ends; 0 for no delay.
+
+    Raises:
+        ConfigError: `delay` is no valid duration, or is longer than a year.
+    """
     seconds = check_seconds("delay", delay)
     if seconds > 366 * 86_400:
         raise ConfigError(f"delay must be a year at most, not {seconds!r} seconds: use a database for that")
@@ -76,37 +87,59 @@ def due_ms_after(delay: object) -> int:
 
 
 def _stamp_of(stat: ZnodeStat | None, client: Coordinator) -> object:
-    """Return a value that changes with a znode's children, and with the session that watches them."""
+    """
+    Return a *stamp*: a value that changes with a znode's children, and with the session that watches them.
+
+    Return None if there is no such znode.
+    """
     return stat and (client.session_id, stat.czxid, stat.pzxid, stat.cversion)
 
 
 class AsyncChildrenCache:
-    """The names of a znode's children. Up to `small` are listed again after each change, more of them less often."""
+    """
+    The cached names of a znode's children, with a watch that marks them as outdated.
+
+    The keyword arguments of its reads are `client` and `timeout`, for `zkcoord.znodes`. Times are those of
+    `clock.now`, unless they are called wall times.
+
+    Args:
+        wake: called after each change, from any thread.
+        small: up to this many names are listed again after each change. With more, there is a pause between
+            listings.
+
+    Attributes:
+        done: the names that `pick` skips, since their items are gone or cannot be claimed.
+    """
 
     def __init__(self, path: str, wake: Callable[[], None], small: int = SMALL) -> None:
         self.names: set[str] = set()
-        self.done: set[str] = set()  # or impossible to claim
+        self.done: set[str] = set()
         self.path: str = path
         self._wake = wake
         self._small = small
+        # The number of changes so far. It starts ahead of `_seen`, so that a new cache is outdated.
         self._changes = 1
+        # The value of `_changes` when the last listing began.
         self._seen = 0
-        # start of the last listing; earliest next one of many names
+        # When the last listing, or the last check that confirmed it, began.
         self._began = 0.0
+        # When the pause after the last listing ends.
         self._again_at = 0.0
+        # The names that are those of items, parsed and sorted.
         self._entries: list[ItemName] = []
-        self._stamp: object = None  # of the last listing; None once the names are known to differ
+        # The stamp of the last listing; None once the names are known to differ.
+        self._stamp: object = None
         self._shared = AsyncSharedRead()
-        this = weakref.ref(self)
+        weak_self = weakref.ref(self)
 
         def changed() -> None:
-            """Call `mark_changed`. The client keeps this until the names change, perhaps forever, so it is no
-            method."""
-            listing = this()
-            if listing is not None:
-                listing.mark_changed()
+            """Handle a watch event. It is no method, since the client keeps it until a change, perhaps forever."""
+            cache = weak_self()
+            if cache is not None:
+                cache.mark_changed()
 
         self._changed = changed
+        # The client that has the watch.
         self._watching: Coordinator | None = None
 
     def __del__(self) -> None:
@@ -119,81 +152,109 @@ class AsyncChildrenCache:
             unwatch(self.path, self._changed, client=client)
 
     def mark_changed(self) -> None:
-        """Note a change, and wake pending claims. From any thread."""
+        """Mark the names as outdated, and call `wake`. Safe from any thread."""
         self._changes += 1
         self._wake()
 
     @property
     def is_outdated(self) -> bool:
-        """Whether a change has been noted since the last listing began."""
+        """Whether the children are known to have changed since the last listing began."""
         return self._changes != self._seen
 
     def set_present(self, name: str, *, is_there: bool) -> None:
-        """Add or remove a name until the next listing."""
+        """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
         names = self.names
         if is_there != (name in names):
             (names.add if is_there else names.discard)(name)
             self._changes += 1
 
-    async def read(self, since: float, **by: Any) -> None:
-        """List the names if that is due, or if the last listing is older than `since`. `NoNodeError`: no such znode."""
-        await self._shared.run(partial(self._is_due, since, clock.now()), partial(self._list, by), by)
+    async def read(self, since: float, **call_options: Any) -> None:
+        """
+        List the children if a listing is due, or if the last one began before the time `since`.
+
+        Concurrent callers share one listing.
+
+        Raises:
+            NoNodeError: the znode does not exist.
+        """
+        await self._shared.run(
+            partial(self._is_due, since, clock.now()), partial(self._list, call_options), call_options
+        )
 
     async def _list(self, by: dict[str, Any]) -> None:
+        """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
         client = Coordinator.of(by.get("client"))
         try:
-            found = await children_and_stat_async(self.path, self._changed, **by)
+            reply = await children_and_stat_async(self.path, self._changed, **by)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
-        if found is None:
+        if reply is None:
             raise NoNodeError
         pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
-        again_at = clock.now() + pause_s
-        names = set(found[0])
-        stamp = _stamp_of(found[1], client)
-        known = {entry.name: entry for entry in self._entries}
-        entries = sorted(entry for name in found[0] if (entry := known.get(name) or parse_item_name(name)))
-        if began >= self._began:  # else this one has hung, and was overtaken
+        pause_ends_at = clock.now() + pause_s
+        names = set(reply[0])
+        stamp = _stamp_of(reply[1], client)
+        entry_by_name = {entry.name: entry for entry in self._entries}
+        entries = sorted(
+            entry for name in reply[0] if (entry := entry_by_name.get(name) or parse_item_name(name))
+        )
+        if began >= self._began:  # otherwise this listing has hung, and a newer one has overtaken it
             self.names = names
             self._entries = entries
             self._stamp = stamp
-            self._again_at = again_at
+            self._again_at = pause_ends_at
             self.done &= names
-            # last: from now on, other tasks trust the entries
+            # Set these last: from now on, other tasks trust the entries.
             self._seen = changes
             self._began = began
 
     @staticmethod
     async def revalidate(
-        listings: list[AsyncChildrenCache], since: float, shared: AsyncSharedRead, **by: Any
+        listings: list[AsyncChildrenCache], since: float, shared: AsyncSharedRead, **call_options: Any
     ) -> None:
-        """Renew the listings that are due only by their age, if their stats show no change. One round trip for all."""
-        asked_at = clock.now()
+        """
+        Avoid listing again where a listing is only old, and no change is known. This takes one round trip for all.
+
+        It reads the stats of those znodes. If a stamp is unchanged, the listing counts as new. Otherwise the
+        listing stays due, for `read` to repeat it.
+
+        Args:
+            since: a listing that began before this time is too old.
+            shared: lets concurrent callers share the round trip.
+        """
+        called_at = clock.now()
 
         def aged() -> dict[AsyncChildrenCache, object]:
+            """Return the listings that are due only because of their age, each with its stamp."""
             return {
-                one: one._stamp
-                for one in listings
-                if one._stamp and not one.is_outdated and one._is_due(since, asked_at)
+                listing: listing._stamp
+                for listing in listings
+                if listing._stamp and not listing.is_outdated and listing._is_due(since, called_at)
             }
 
         async def compare() -> None:
             began = clock.now()
             stamps = aged()
-            client = Coordinator.of(by.get("client"))
-            for one, stat in zip(stamps, await stats_async([one.path for one in stamps], **by), strict=True):
-                if one._stamp == _stamp_of(stat, client) and not one.is_outdated:
-                    one._began = max(one._began, began)
-                    one._again_at = max(one._again_at, began)
-                elif one._stamp is stamps[one]:
-                    one._stamp = None
+            client = Coordinator.of(call_options.get("client"))
+            for listing, stat in zip(
+                stamps, await stats_async([listing.path for listing in stamps], **call_options), strict=True
+            ):
+                if listing._stamp == _stamp_of(stat, client) and not listing.is_outdated:
+                    listing._began = max(listing._began, began)
+                    listing._again_at = max(listing._again_at, began)
+                elif listing._stamp is stamps[listing]:
+                    listing._stamp = None
 
-        await shared.run(aged, compare, by)
+        await shared.run(aged, compare, call_options)
 
     def _is_due(self, since: float, now: float) -> bool:
-        """Return whether a call that was made at `now` needs a new listing."""
+        """
+        Return whether a call that was made at `now` needs a new listing.
+
+        It never does if a listing has begun since `now`, and always if the last one began before `since`.
+        """
         return self._began < now and (self._began < since or self._due_at() <= now)
 
     def _due_at(self) -> float:
@@ -203,23 +264,35 @@ class AsyncChildrenCache:
         return self._again_at if len(self.names) > self._small else 0.0
 
     def pick(self, busy: set[str], spread: int) -> ItemName | None:
-        """Return one of the first `spread` entries that are due and not `busy`, at random; None if there is none."""
+        """
+        Choose at random among the first `spread` items that are due, and whose names are not in `busy` or `done`.
+
+        Return None if there is no such item.
+        """
         now_ms = clock.wall() * 1000
         done = self.done
-        free = (
-            one
-            for one in self._entries
-            if one.due_ms <= now_ms and one.name not in done and one.name not in busy
+        free_entries = (
+            entry
+            for entry in self._entries
+            if entry.due_ms <= now_ms and entry.name not in done and entry.name not in busy
         )
-        return random.SystemRandom().choice(list(islice(free, spread)) or [None])
+        return random.SystemRandom().choice(list(islice(free_entries, spread)) or [None])
 
     def has_known_free_item(self, busy: set[str]) -> bool:
-        """Return whether a short and recent listing still has a free item. Newer items come behind that one."""
+        """
+        Return whether the listing is short and recent, and still has a due item whose name is not in `busy`.
+
+        A new listing would then find no better item, since newer items come behind that one.
+        """
         is_recent = clock.now() < self._began + RELIST_INTERVAL_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
     def next_check_in_s(self, looked_at: float) -> float:
-        """Return the seconds until the next listing, or the first item that is due after `looked_at` (wall time)."""
-        delayed = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
-        due_s = min(delayed, default=math.inf) / 1000 - clock.wall()
+        """
+        Return the seconds until the next listing is due, or until a delayed item is, whichever comes first.
+
+        Items that were due at `looked_at`, the wall time of the caller's last search, do not count.
+        """
+        due_times_ms = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
+        due_s = min(due_times_ms, default=math.inf) / 1000 - clock.wall()
         return max(0.0, min(self._due_at() - clock.now(), due_s))

@@ -1,4 +1,11 @@
-"""Creates the znodes of a work queue: its record, its directories and new items."""
+"""
+Creates the znodes of a work queue: its record, its directories and new items.
+
+The *record* is the data of the queue's own znode, which marks the path as a work queue and has the format's
+version. A *directory* is a znode that exists only for its children. An item is ``PATH/items/PRIORITY/NAME``. Its
+name begins with the four digits of its priority. Callers pass the name without the sequence number, which the
+server appends.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -19,7 +26,7 @@ from zkcoord.znodes import Client, Deadline, Record
 
 class AsyncQueueLayout:
     """
-    Where a queue is, and which of its directories are known to exist.
+    The path and the client of a queue. It creates items, and remembers which directories are known to exist.
 
     Attributes:
         on_put: called with the name of a priority's directory, after an item was added to it.
@@ -29,31 +36,44 @@ class AsyncQueueLayout:
         self.path = path
         self.client = client
         self.on_put: Callable[[str], None] = lambda _: None
+        # The arguments for which `ensure_directories` has succeeded.
         self._made: set[str] = set()
 
     def call_options(self, deadline: Deadline) -> dict[str, Any]:
-        """Return the arguments for a call of `zkcoord.znodes`."""
+        """Return the keyword arguments `client` and `timeout`, for a function of `zkcoord.znodes`."""
         return {"client": self.client, "timeout": deadline}
 
     async def ensure_directories(self, deadline: Deadline, directory: str = "items") -> None:
-        """Create the queue's missing directories; `QueueConflictError` if the path is used for something else."""
+        """
+        Create the queue's record, its standard directories and `directory`, unless they are known to exist.
+
+        `directory` is relative to the queue's path. A queue of version 1 is converted.
+
+        Raises:
+            QueueConflictError: the path is used for something else.
+        """
         if directory in self._made:
             return
         record = Record(self.path, "work-queue", 2)
-        own = ("items", "claims", "consumers", "dead", directory)
+        directories = ("items", "claims", "consumers", "dead", directory)
         try:
-            fields = await znodes.make_async(record, *own, **self.call_options(deadline))
+            fields = await znodes.make_async(record, *directories, **self.call_options(deadline))
         except QueueConflictError:
+            # It may be a queue of version 1. If it is not, the second call below raises the error again.
             fields = None
         if fields is None:
             await begin_conversion_async(record, self.client, deadline)
-            fields = await znodes.make_async(record, *own, **self.call_options(deadline))
+            fields = await znodes.make_async(record, *directories, **self.call_options(deadline))
         if fields.get("converting"):
             await finish_conversion_async(record, self.client, deadline)
         self._made.add(directory)
 
     async def ensure_for_reading(self, deadline: Deadline) -> None:
-        """As `ensure_directories`, but a queue that does not exist stays so if this client may not create it."""
+        """
+        Create or convert the queue, for a caller that only reads it.
+
+        If the queue does not exist and this client may not create it, that is no error.
+        """
         try:
             await self.ensure_directories(deadline)
         except ConfigError:
@@ -61,7 +81,7 @@ class AsyncQueueLayout:
                 raise
 
     def forget_directories(self) -> None:
-        """Note that a directory was deleted, so that `ensure_directories` creates it again."""
+        """Make `ensure_directories` ask the server again. Call this when a directory may have been deleted."""
         self._made.clear()
 
     async def put(self, name: str, data: bytes, deadline: Deadline) -> None:
@@ -77,30 +97,41 @@ class AsyncQueueLayout:
         await self._add(items, deadline)
 
     def add_to_transaction(self, items: dict[str, bytes], writes: Any) -> None:
-        """Add the creation of items, by name, to a transaction."""
+        """Add the creation of items to the transaction `writes`. `items` has the data of each item by its name."""
         acl = list(Coordinator.of(self.client).acl)
         for name, data in items.items():
             writes.create(f"{self.path}/items/{name[:4]}/{name}", data, acl, sequence=True)
 
     async def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
-        """Send the transaction. After a lost reply, send it again unless one of its items is in the queue."""
+        """
+        Create items of one priority in one transaction, and then call `on_put`.
+
+        After a lost reply, send the transaction again, unless one of its items is in the queue.
+
+        Raises:
+            ConnectionLostError: the deadline has passed. ``maybe_applied`` covers all attempts.
+        """
         priority = next(iter(items))[:4]
-        by = self.call_options(deadline)
-        is_unsure = False
+        call_options = self.call_options(deadline)
+        maybe_applied = False
         directory = f"items/{priority}"
         write = partial(self.add_to_transaction, items)
         while True:
             await self.ensure_directories(deadline, directory)
             try:
-                names = await znodes.children_async(f"{self.path}/{directory}", **by) if is_unsure else None
-                if any(item_prefix_of(each) in items for each in names or ()):
+                names = (
+                    await znodes.children_async(f"{self.path}/{directory}", **call_options)
+                    if maybe_applied
+                    else None
+                )
+                if any(item_prefix_of(name) in items for name in names or ()):
                     break
-                if await znodes.transaction_async(write, **by):
+                if await znodes.transaction_async(write, **call_options):
                     break
                 self.forget_directories()  # the directory was deleted
             except ConnectionLostError as error:
-                is_unsure = is_unsure or error.maybe_applied
-                error.maybe_applied = is_unsure
+                maybe_applied = maybe_applied or error.maybe_applied
+                error.maybe_applied = maybe_applied
                 if deadline.is_over:
                     raise
         self.on_put(priority)

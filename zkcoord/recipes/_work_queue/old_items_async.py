@@ -1,14 +1,16 @@
 """
-Converts a work queue of version 1, as release ce55082 writes it.
+Converts a work queue of version 1, as release ce55082 writes it, to version 2. Version 1 has these znodes:
 
     PATH/items/q-NAME          an item, of any priority
     PATH/items/q-NAME/claim    ephemeral: a consumer works on it
     PATH/dead/q-NAME           an item that failed too often
 
+Version 2 has ``PATH/items/PRIORITY/NAME`` and ``PATH/dead/NAME``. The *record*, the data of PATH, has the version.
+
 The record changes first, so that no further old client starts. It says ``converting`` until the items are moved, so
-that the next client continues after a crash. One transaction deletes an item and creates its successor: it fails if an
-old consumer has the item, or another client was faster. Old clients that run already do not read the record again, so
-consumers also move what these add or give back later.
+that the next client continues after a crash. One transaction deletes an item and creates its successor: it fails if
+an old consumer has the item, or another client was faster. Old clients that run already do not read the record
+again, so consumers also move the items that those clients add or return later.
 """
 
 from collections.abc import Iterable
@@ -20,112 +22,133 @@ from zkcoord import ConnectionLostError, znodes
 from zkcoord.recipes._work_queue.items_async import ItemName, item_prefix, parse_item_name
 from zkcoord.znodes import Client, Deadline, Record
 
-#: Most items and bytes of one transaction. A larger item is moved alone.
+#: The most items that are read and moved together.
 _BATCH = 64
+#: The most bytes of one transaction. A larger item is moved alone.
 _BATCH_BYTES = 256_000
 
 
 def parse_old(name: str) -> ItemName | None:
-    """Return the parts of a name; None if it is not an old item's."""
+    """Return the parts of the name of an item of version 1; None for any other name."""
     entry = parse_item_name(name[2:]) if name.startswith("q-") else None
     return entry and entry._replace(name=name)
 
 
 async def begin_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
-    """Replace the record of a queue of version 1. Leave any other record as it is."""
-    old = Record(record.path, "work-queue").encode()
-    await _change_async(record, old, record.encode(converting=True), client, deadline)
+    """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
+    old_data = Record(record.path, "work-queue").encode()
+    await _change_async(record, old_data, record.encode(converting=True), client, deadline)
 
 
 async def finish_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
-    """Move the items of a queue whose record says ``converting``."""
-    for each in ("items", "dead"):
-        names = await znodes.children_async(f"{record.path}/{each}", client=client, timeout=deadline)
-        await move_old_async(record.path, each, names or (), client, deadline)
+    """Move the unclaimed old items and dead letters, and then remove ``converting`` from the record."""
+    for directory in ("items", "dead"):
+        names = await znodes.children_async(f"{record.path}/{directory}", client=client, timeout=deadline)
+        await move_old_async(record.path, directory, names or (), client, deadline)
     await _change_async(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
 async def _change_async(record: Record, old: bytes, new: bytes, client: Client, deadline: Deadline) -> None:
-    """Write `new` if the record is `old`."""
-    while found := await znodes.get_async(record.path, client=client, timeout=deadline):
-        if b"".join(found.data.split()) != old:
+    """Replace the record's data by `new_data`, if it equals `old_data` apart from whitespace."""
+    while node := await znodes.get_async(record.path, client=client, timeout=deadline):
+        if b"".join(node.data.split()) != old:
             return
         if deadline.is_over:
             raise _unfinished(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
-            await znodes.replace_async(record.path, found, new, client=client, timeout=deadline)
+            await znodes.replace_async(record.path, node, new, client=client, timeout=deadline)
 
 
 async def move_old_async(
     path: str, directory: str, names: Iterable[str], client: Client, deadline: Deadline
 ) -> bool:
-    """Move the unclaimed old items among the `names` of "items" or "dead", in order. Return whether any has gone."""
+    """
+    Convert the unclaimed old items among `names`, in the order of the queue.
+
+    `names` are children of `directory`, which is "items" or "dead". Return whether any old item is gone now, so
+    that the caller's listing is outdated.
+    """
     entries = sorted(entry for name in names if (entry := parse_old(name)))
-    claimed = 0
+    claimed_count = 0
     try:
-        for first in range(0, len(entries), _BATCH):
-            claimed += await _move_async(path, directory, entries[first : first + _BATCH], client, deadline)
+        for start in range(0, len(entries), _BATCH):
+            claimed_count += await _move_async(
+                path, directory, entries[start : start + _BATCH], client, deadline
+            )
     except ConnectionLostError as error:
         if error.is_passing_refusal:
             raise
         raise _unfinished(path) from error
-    return claimed < len(entries)
+    return claimed_count < len(entries)
 
 
 async def _move_async(
     path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline
 ) -> int:
-    """Move some items. Return how many of them stay, since they are claimed."""
+    """
+    Convert one batch of old items. Return how many of them stay, since an old consumer has claimed them.
+
+    After a conflict or a lost reply, it reads the remaining items again. Items that are gone are skipped.
+    """
     source = f"{path}/{directory}"
-    claimed = 0
+    claimed_count = 0
     while entries:
         if deadline.is_over:
             raise _unfinished(path)
         paths = [f"{source}/{entry.name}" for entry in entries]
-        found = await znodes.get_many_async(paths, client=client, timeout=deadline)
-        free = []
+        nodes = await znodes.get_many_async(paths, client=client, timeout=deadline)
+        unmoved_entries = []
         moves = []
-        for entry, old, node in zip(entries, paths, found, strict=True):
+        for entry, old_path, node in zip(entries, paths, nodes, strict=True):
             if node and node.stat.numChildren:
-                claimed += 1
+                claimed_count += 1
             elif node:
                 target = f"{source}/{entry.priority:04d}" if directory == "items" else source
+                # Each earlier claim has created and deleted a child, and so added 2 to `cversion`.
                 name = item_prefix(
                     entry.priority, entry.due_ms, entry.earlier_attempts + node.stat.cversion // 2, entry.id
                 )
-                free.append(entry)
-                moves.append((old, f"{target}/{name}", node))
+                unmoved_entries.append(entry)
+                moves.append((old_path, f"{target}/{name}", node))
         try:
-            for target in {new.rpartition("/")[0] for _, new, _ in moves} - {source}:
+            for target in {new_path.rpartition("/")[0] for _, new_path, _ in moves} - {source}:
                 await znodes.create_async(target, client=client, timeout=deadline)
-            while some := _fitting(moves):
-                if not await znodes.transaction_async(partial(_write, some), client=client, timeout=deadline):
+            while next_moves := _fitting(moves):
+                if not await znodes.transaction_async(
+                    partial(_write, next_moves), client=client, timeout=deadline
+                ):
                     break
-                del free[: len(some)], moves[: len(some)]
+                del unmoved_entries[: len(next_moves)], moves[: len(next_moves)]
         except ConnectionLostError:  # the next read shows whether it was applied
             if deadline.is_over:
                 raise
-        entries = free
-    return claimed
+        entries = unmoved_entries
+    return claimed_count
 
 
 def _fitting(moves: list[tuple[str, str, znodes.Znode]]) -> list[tuple[str, str, znodes.Znode]]:
-    """Return the first moves that fit into one transaction."""
+    """
+    Return the first moves that fit into one transaction: at least one, if there is any.
+
+    A move is an item's old path, its new path without the sequence number, and its old znode.
+    """
     size = 0
-    for index, (old, new, node) in enumerate(moves):
-        size += len(old) + len(new) + len(node.data)
+    for index, (old_path, new_path, node) in enumerate(moves):
+        size += len(old_path) + len(new_path) + len(node.data)
         if index and size > _BATCH_BYTES:
             return moves[:index]
     return moves[:]
 
 
 def _write(moves: list[tuple[str, str, znodes.Znode]], writes: Any) -> None:
-    for old, new, node in moves:
-        writes.delete(old, node.stat.version)
-        writes.create(new, node.data, sequence=True)
+    """Add the moves to the transaction `writes`: each deletes an old item, and creates its successor."""
+    for old_path, new_path, node in moves:
+        writes.delete(old_path, node.stat.version)
+        writes.create(new_path, node.data, sequence=True)
 
 
 def _unfinished(path: str) -> ConnectionLostError:
+    """Return the error for a conversion that has reached its deadline."""
     return ConnectionLostError(
         f"the time was up while the items of an earlier release in {path} were converted: the next call continues"
     )

@@ -1,12 +1,15 @@
 """
-One call of ``run``: its workers, how they get their items, and how they stop.
+The *pool* of one call of a work queue's ``run``: its workers, how they get their items, and how they stop.
 
-1. A free worker looks for an item, so a backlog needs no line.
-2. If there is none, it joins the pool's idle workers. Only the first of these looks again, and wakes the next one when
-   it has picked an item.
-3. While a worker is idle, the pool stands in line (`idle_pools_async`). When it is the pool's turn, each change of the
-queue
-   wakes that first worker. At other times, it looks every few seconds.
+A worker *claims* an item, which reserves it for this consumer, and calls the user's function with it. An item that
+is *handed back* returns to the queue without having failed. A *claimer* is one worker's search for its next item.
+
+1. A free worker searches for an item at once, so a backlog needs no semaphore.
+2. If there is no item, it joins the pool's idle workers. Only the first of these searches again, and wakes the next
+   one when it has picked an item.
+3. While a worker is idle, the pool waits for a permit of a semaphore that all idle pools share
+   (`idle_pools_async`). With a permit, each change of the queue wakes that first worker. Without one, the worker
+   polls every few seconds.
 
 An error that ends ``run`` lets the running items finish first. Only ``stop`` and ``close`` are permanent.
 """
@@ -34,22 +37,24 @@ from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 
-#: Least and most seconds between two looks of a pool that waits in line. It is random, so that they do not coincide.
+#: The range of seconds between two polls of a pool without a permit. It is random, so that pools do not poll
+#: together.
 OWN_LOOK_S = 3.0, 7.0
 
-#: Seconds between two checks whether the workers have ended, and for handing their items back in a hurry.
+#: Seconds between two checks whether the workers have ended.
 STOP_LOOK_S = 0.01
+#: Seconds to wait for cancelled workers to hand their items back.
 HURRY_S = 1.0
 
-#: The worker and the claim's mark of the call to which the running code belongs.
+#: Within a call of the user's function: its worker, and the unique data of its item's claim.
 _call: ContextVar[tuple[Any, bytes]] = ContextVar("zkcoord_queue_call", default=(None, b""))
 
 
 def _calling_worker() -> Any:
     """Return the worker whose function is the caller. None in a task that has outlived the call that created it."""
-    worker, mark = _call.get()
+    worker, claim_data = _call.get()
     claimed = worker and worker.claimed
-    return worker if claimed and claimed.claim_data is mark else None
+    return worker if claimed and claimed.claim_data is claim_data else None
 
 
 def _must_not_wait() -> bool:
@@ -59,11 +64,11 @@ def _must_not_wait() -> bool:
 
 class AsyncConsumerPool:
     """
-    Runs once.
+    The workers of one call of ``run``. A pool can be run only once.
 
     Args:
-        item_of: returns the item for a claim.
-        name: shown to operators in the line.
+        item_of: returns the user's item for a claim.
+        name: shown to operators among the holders and waiters of the idle pools' semaphore.
 
     Attributes:
         is_abandoned: whether `run` has ended without waiting for its workers.
@@ -85,6 +90,7 @@ class AsyncConsumerPool:
         self._pid = os.getpid()
         self._stopped = AsyncEvent()
         self._errors: list[BaseException] = []  # `run` raises the first
+        # The tasks of the workers, and the task that waits for a permit.
         self._spawned: list[Any] = []
         self._workers: set[AsyncPoolWorker] = set()
         self._idle = AsyncClaimerQueue()
@@ -92,12 +98,19 @@ class AsyncConsumerPool:
         self._retries = RetryPolicy(log, "queue", layout.path)
 
     async def run(self, function: Callable[[AsyncItem], object], count: int) -> None:
-        """Work until `request_stop`, an interruption or an error that does not pass."""
+        """
+        Call `function` for each item, in `count` workers, until `request_stop`, an interruption or a lasting error.
+
+        The first error that has stopped the pool is raised after the workers have ended.
+        """
         await call_isolated(self._serve, function, count)
         if self._errors:
             raise self._errors[0]
 
     async def _serve(self, function: Callable[[AsyncItem], object], count: int) -> None:
+        """
+        Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended.
+        """
         try:
             self._finder.listeners.add(self._on_change)
             self._spawned.append(spawn(self._stand_in_line))
@@ -114,31 +127,38 @@ class AsyncConsumerPool:
     # --- stopping
 
     def request_stop(self) -> None:
-        """Begin no more items. From any thread; does not wait."""
+        """Make the workers begin no more items. Safe from any thread; does not wait."""
         self._stopped.set()
         self._finder.listeners.discard(self._on_change)
         self._idle.wake_all()
         self._line.stop()
 
     def _end(self, error: BaseException) -> None:
-        """Stop, and have `run` raise an error."""
+        """
+        Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an
+        `Exception`.
+        """
         self._errors.append(error)
         self.request_stop()
         if isinstance(error, Exception) and error is self._errors[0]:
             log_loop_failure(log, "queue", self._path, error)
 
     async def wait(self, deadline: Deadline) -> bool:
-        """Wait for the workers, after `request_stop`. Return whether their items have ended, apart from the
-        caller's."""
+        """
+        Wait for the workers to end, after `request_stop`. Return whether their items have all ended.
+
+        If the caller is a worker's function, its own item does not count, nor do those of other functions that wait
+        here. If items still run at the deadline, they are counted as handed back, since the process may exit next.
+        """
         if _must_not_wait():
             deadline = Deadline(0)
         caller = _calling_worker()
         try:
             if caller is not None:
                 caller.is_stopping = True
-            while (others := self._others()) and not deadline.is_over:
+            while (other_workers := self._others()) and not deadline.is_over:
                 await AsyncEvent().wait(deadline.within(STOP_LOOK_S))
-            has_ended = not any(worker.claimed for worker in others)
+            has_ended = not any(worker.claimed for worker in other_workers)
             if not has_ended:
                 self._claims.mark_pooled_handed_back()
             return has_ended
@@ -147,10 +167,16 @@ class AsyncConsumerPool:
                 caller.is_stopping = False
 
     def _others(self) -> list[AsyncPoolWorker]:
-        """Return the workers that the caller can wait for. Two functions must not wait for each other."""
+        """
+        Return the workers that the caller can wait for.
+
+        For a worker's function, that excludes its own worker and those that are in `wait`, which would deadlock.
+        """
         caller = _calling_worker()
         return [
-            one for one in list(self._workers) if caller is None or not (one is caller or one.is_stopping)
+            worker
+            for worker in list(self._workers)
+            if caller is None or not (worker is caller or worker.is_stopping)
         ]
 
     if ASYNC:
@@ -160,20 +186,26 @@ class AsyncConsumerPool:
             for worker in self._others():
                 worker.cancel()
 
-    async def _join(self, limit_s: float | None = None) -> None:
-        """Wait until all that was spawned has ended."""
-        deadline = Deadline(limit_s)
+    async def _join(self, timeout_s: float | None = None) -> None:
+        """Wait until the workers and the wait for a permit have ended, or `timeout_s` has passed."""
+        deadline = Deadline(timeout_s)
         while self._is_alive() and not deadline.is_over:
             self._line.cancel()
             await AsyncEvent().wait(STOP_LOOK_S)
 
     def _is_alive(self) -> bool:
+        """Return whether a worker, or the wait for a permit, still runs."""
         if ASYNC:
-            return not all(one.done() for one in self._spawned)
+            return not all(runner.done() for runner in self._spawned)
         else:  # Ctrl-C in `spawn` leaves a worker that is not among the spawned.
-            return bool(self._workers) or any(one.is_alive() for one in self._spawned)
+            return bool(self._workers) or any(runner.is_alive() for runner in self._spawned)
 
     async def _join_unless_interrupted(self) -> None:
+        """
+        Wait for the workers, after an interruption. A second interruption abandons them, and is raised.
+
+        Their items are then counted as handed back, since the process may exit next.
+        """
         try:
             await self._join()
         except BaseException:
@@ -184,17 +216,20 @@ class AsyncConsumerPool:
                 await self._join(HURRY_S)
             raise
 
-    # --- the line and the workers
+    # --- the idle pools' semaphore, and the workers
 
     def _on_change(self) -> None:
+        """Wake the first idle worker after a change of the queue, if this pool is one of those that watch it."""
         if self._line.is_watching:
             self._idle.wake()
 
     async def _stand_in_line(self) -> None:
+        """Wait for a permit of the idle pools' semaphore whenever a worker is idle, until the pool is stopped."""
         name_current(f"zkcoord-idle {self._path}")
         await self._line.queue_while_idle()
 
     async def _work(self, function: Callable[[AsyncItem], object]) -> None:
+        """Run one worker: claim and process items until the pool is stopped. An error stops the pool."""
         name_current(f"zkcoord-worker {self._path}")
         worker = AsyncPoolWorker(self._path, function, self._stopped, self._end)
         try:
@@ -213,6 +248,7 @@ class AsyncConsumerPool:
             self._workers.discard(worker)
 
     async def _do(self, worker: AsyncPoolWorker, claimed: ItemClaim) -> None:
+        """Let a worker process a claimed item. Hand the item back if its claim has not ended by then."""
         item = self._item_of(claimed)
         try:
             worker.claimed = claimed
@@ -223,7 +259,11 @@ class AsyncConsumerPool:
             worker.claimed = None
 
     async def _next(self, is_new: bool) -> ItemClaim | None:
-        """Wait for an item, and claim it. None once the pool is stopped."""
+        """
+        Wait for an item, and claim it. Return None once the pool is stopped.
+
+        Errors that may pass are retried. `is_new` says that the worker has had no item yet.
+        """
         claimer = AsyncClaimer(self._idle, self._stopped)
         began = clock.now()
         try:
@@ -246,22 +286,27 @@ class AsyncConsumerPool:
             claimer.leave()
 
     async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> ItemClaim | None:
-        """Claim a free item, or else sleep until it is time for another look. A look waits out outages."""
+        """
+        Claim a free item. If there is none, sleep until it is time to search again, and return None.
+
+        The search waits out outages. Before it gives up, it reads the queue again unless that was done after
+        `began`.
+        """
         finder = self._finder
-        looked_at = clock.wall()
-        no_limit = Deadline(None)
-        if claimed := await finder.claim_first_free(claimer, no_limit, 0.0) or await finder.claim_first_free(
-            claimer, no_limit, began
-        ):
+        searched_at = clock.wall()
+        no_deadline = Deadline(None)
+        if claimed := await finder.claim_first_free(
+            claimer, no_deadline, 0.0
+        ) or await finder.claim_first_free(claimer, no_deadline, began):
             self._retries.record_success()
             return claimed
         self._line.on_worker_idle(claimer)
         wait_s = None
         if self._idle.is_first(claimer):
-            if not finder.may_have_item():  # else the server may be refusing its claim just now
+            if not finder.may_have_item():  # otherwise the server may be refusing its claim just now
                 self._retries.record_success()
             wait_s = (
-                finder.next_check_in_s(looked_at)
+                finder.next_check_in_s(searched_at)
                 if self._line.is_watching
                 else random.SystemRandom().uniform(*OWN_LOOK_S)
             )

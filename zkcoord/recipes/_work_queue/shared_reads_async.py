@@ -1,4 +1,11 @@
-"""How the claimers of one queue object share their work: one reads for all, and one waits for changes."""
+"""
+How the claimers of one work queue object share their work: one reads for all, and one waits for changes.
+
+A *claimer* is one call that searches for an item to work on. A *group* is a set of claimers that can stall together
+while others continue, so a claimer never depends for long on one of another group. With asyncio, each event loop is
+a group. With threads, the main thread is a group, since signal handlers interrupt it, and all others are a second
+one.
+"""
 
 import threading
 from collections.abc import Awaitable, Callable
@@ -9,13 +16,14 @@ from zkcoord import Coordinator
 from zkcoord._runtime.tasks import ASYNC, current, grant_scope
 from zkcoord.znodes import AsyncEvent, Deadline
 
-#: Seconds after which the next claimer repeats a read that may hang: one of the same group, and one of another.
+#: Seconds after which a caller no longer waits for a read of its own group, which may hang, and reads itself.
 HUNG_S = 5.0
+#: The same for a read of another group, counted from when that read was requested.
 HUNG_ELSEWHERE_S = 0.5
 
 
 def _group_async() -> object:
-    """Return what can stand still, with all its claimers, while the others go on."""
+    """Return the key of the caller's group: the claimers that can stall together with it."""
     if ASYNC:
         return grant_scope()
     else:
@@ -23,63 +31,91 @@ def _group_async() -> object:
 
 
 class _AsyncPendingRead:
+    """
+    One caller of `AsyncSharedRead.run`, which reads or waits to read.
+
+    Attributes:
+        ended: set when the caller has finished, or is taken to hang.
+        hung_elsewhere: after this deadline, other groups no longer wait for the caller.
+        hung: after this deadline, nobody waits for the caller. None until its own group begins to wait for it.
+    """
+
     def __init__(self) -> None:
         self.group = _group_async()
         self.ended = AsyncEvent()
         self.hung_elsewhere = Deadline(HUNG_ELSEWHERE_S)
-        self.hung: Deadline | None = None  # counts from when its own group begins to wait for it
+        self.hung: Deadline | None = None
 
 
 class AsyncSharedRead:
     """A read that many tasks need at the same time. The one that has waited longest sends it."""
 
     def __init__(self) -> None:
+        # The callers, oldest first. It is used as an ordered set.
         self._turns: dict[_AsyncPendingRead, None] = {}
 
     async def run(
         self, is_needed: Callable[[], object], read: Callable[[], Awaitable[None]], by: dict[str, Any]
     ) -> None:
-        """Call `read`, unless it is no longer needed after the reads of the tasks ahead."""
+        """
+        Call `read`, unless `is_needed` is false by the time the callers ahead have finished.
+
+        `call_options` has the `timeout` for the wait, and the `client` whose error is raised after it.
+        """
         if not is_needed():
             return
-        own = _AsyncPendingRead()
+        own_read = _AsyncPendingRead()
         deadline = Deadline.of(by.get("timeout"))
         try:
-            self._turns[own] = None
-            while (first := self._first_for(own)) is not own and is_needed():
+            self._turns[own_read] = None
+            while (first_read := self._first_for(own_read)) is not own_read and is_needed():
                 if deadline.is_over:
                     raise Coordinator.of(by.get("client")).error_for()
-                await self._wait_for(first, own, deadline)
+                await self._wait_for(first_read, own_read, deadline)
             if is_needed():
                 await read()
         finally:
-            self._end(own)
+            self._end(own_read)
 
-    def _first_for(self, own: _AsyncPendingRead) -> _AsyncPendingRead:
-        turns = list(self._turns)
-        return next((one for one in turns if one.group is own.group or not one.hung_elsewhere.is_over), own)
+    def _first_for(self, own_read: _AsyncPendingRead) -> _AsyncPendingRead:
+        """Return the oldest read that `own_read` must wait for; `own_read` itself if it can be sent now."""
+        pending_reads = list(self._turns)
+        return next(
+            (
+                pending
+                for pending in pending_reads
+                if pending.group is own_read.group or not pending.hung_elsewhere.is_over
+            ),
+            own_read,
+        )
 
-    async def _wait_for(self, first: _AsyncPendingRead, own: _AsyncPendingRead, deadline: Deadline) -> None:
-        hung = first.hung_elsewhere
-        if first.group is own.group:
-            hung = first.hung or Deadline(HUNG_S)
-            first.hung = hung
-        await first.ended.wait(deadline.within(hung.remaining() or 0.0))
-        if first.hung is not None and first.hung.is_over:
-            self._end(first)
+    async def _wait_for(
+        self, first_read: _AsyncPendingRead, own_read: _AsyncPendingRead, deadline: Deadline
+    ) -> None:
+        """
+        Wait until `first_read` has ended or seems to hang. Drop it if its own group has waited too long for it.
+        """
+        hung_deadline = first_read.hung_elsewhere
+        if first_read.group is own_read.group:
+            hung_deadline = first_read.hung or Deadline(HUNG_S)
+            first_read.hung = hung_deadline
+        await first_read.ended.wait(deadline.within(hung_deadline.remaining() or 0.0))
+        if first_read.hung is not None and first_read.hung.is_over:
+            self._end(first_read)
 
-    def _end(self, turn: _AsyncPendingRead) -> None:
-        self._turns.pop(turn, None)
-        turn.ended.set()
+    def _end(self, pending: _AsyncPendingRead) -> None:
+        """Remove a read from the pending ones, and wake the callers that wait for it."""
+        self._turns.pop(pending, None)
+        pending.ended.set()
 
 
 class AsyncClaimerQueue:
     """
-    The claimers that have no item yet, oldest first. A change wakes only the first one, which looks for all.
+    The claimers that have no item yet, oldest first. A change wakes only the first one, which searches for all.
 
-    A claimer wakes the next one when it leaves: at a timeout, an error or a cancellation, and as soon as it has picked
-    an item. So a burst reaches many of them without a round trip in between, up to `MOST_AT_ONCE` claims.
-    Each group that can stand still has a line of its own.
+    A claimer wakes the next one when it leaves: at a timeout, an error or a cancellation, and as soon as it has
+    picked an item. So a burst reaches many of them without a round trip in between, up to the finder's limit of
+    concurrent claims. Each group has a queue of its own.
     """
 
     def __init__(self) -> None:
@@ -89,19 +125,21 @@ class AsyncClaimerQueue:
         self._lines.setdefault(claimer.group, []).append(claimer)
 
     def remove(self, claimer: AsyncClaimer) -> None:
-        line = self._lines.get(claimer.group, [])
+        queue = self._lines.get(claimer.group, [])
         with suppress(ValueError):
-            line.remove(claimer)
-        if not line and claimer.group is not None:  # another thread may be joining that line
+            queue.remove(claimer)
+        # Keep the list of the group None, which many threads share: another thread may be joining it.
+        if not queue and claimer.group is not None:
             self._lines.pop(claimer.group, None)
 
     def is_first(self, claimer: AsyncClaimer) -> bool:
+        """Return whether a claimer is the oldest of its group."""
         return self._lines.get(claimer.group, [])[:1] == [claimer]
 
     def wake(self, most: int | None = 1) -> None:
-        """Wake the first claimers of each line; None = all. From any thread."""
-        for line in self._lines.copy().values():
-            for claimer in line[:most]:
+        """Wake the first `count` claimers of each group; all with None. Safe from any thread."""
+        for queue in self._lines.copy().values():
+            for claimer in queue[:most]:
                 claimer.woken.set()
 
     def wake_all(self) -> None:
@@ -113,7 +151,11 @@ class AsyncClaimer:
     One search for an item.
 
     Args:
-        pool_stopped: for a worker of a pool, the event that ends its search.
+        waiters: the queue in which it waits.
+        pool_stopped: for a worker of the queue's ``run``, the event that ends its search; otherwise None.
+
+    Attributes:
+        woken: set when the claimer should search again.
     """
 
     def __init__(self, waiters: AsyncClaimerQueue, pool_stopped: AsyncEvent | None = None) -> None:
@@ -124,14 +166,14 @@ class AsyncClaimer:
         self._has_joined = False
 
     def join(self) -> None:
-        """Stand among the waiters, and forget earlier changes. Call it before each look."""
+        """Join the waiters, unless it is among them, and forget earlier wake-ups. Call this before each search."""
         self.woken = AsyncEvent()
         if not self._has_joined:
             self._has_joined = True
             self._waiters.add(self)
 
     def leave(self) -> None:
-        """Let the next waiter look. This one does not sleep before it has joined again."""
+        """Leave the waiters, and wake the next one. `woken` stays set until this claimer joins again."""
         self.woken.set()
         if self._has_joined:
             self._waiters.remove(self)
