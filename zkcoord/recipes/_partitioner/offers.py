@@ -34,7 +34,7 @@ def encode_offer(failing: Iterable[int]) -> str:
     return f"failing {bits:x}" if bits else ""
 
 
-def shards_offered_to(id: str, owners: Mapping[int, str], members: Mapping[str, str]) -> set[int]:
+def shards_offered_to(member_id: str, owners: Mapping[int, str], members: Mapping[str, str]) -> set[int]:
     """
     Return the shards of other members that the member `member_id` should help with.
 
@@ -55,9 +55,9 @@ def shards_offered_to(id: str, owners: Mapping[int, str], members: Mapping[str, 
             if 2 * bits.bit_count() > shard_counts[member]
         }
     helpers = sorted(members.keys() - offered_bits_by_member.keys())
-    if id not in helpers or len(helpers) < len(offered_bits_by_member):
+    if member_id not in helpers or len(helpers) < len(offered_bits_by_member):
         return set()
     # Deal out all shards of the helped members, so that no shard changes its helper when another begins to fail.
     shards_of_helped = [number for number, owner in owners.items() if owner in offered_bits_by_member]
-    dealt_shards = shards_of_helped[helpers.index(id) :: len(helpers)]
+    dealt_shards = shards_of_helped[helpers.index(member_id) :: len(helpers)]
     return {number for number in dealt_shards if offered_bits_by_member[owners[number]] >> number & 1}

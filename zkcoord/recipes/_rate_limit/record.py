@@ -121,21 +121,23 @@ class Snapshot:
         QueueConflictError: a record is damaged, or a newer release has written it.
     """
 
-    def __init__(self, survey: RecordsSnapshot) -> None:
-        self.path = next(filter(is_rate_record, survey.records), "")
-        self.stored = survey.records.get(self.path)
-        self.now_ms = survey.now_ms
+    def __init__(self, records_snapshot: RecordsSnapshot) -> None:
+        self.path = next(filter(is_rate_record, records_snapshot.records), "")
+        self.stored = records_snapshot.records.get(self.path)
+        self.now_ms = records_snapshot.now_ms
         self.rows: list[Row] = []
         self.windows: dict[str, WindowRule] = {}
         self.claims: list[Claim] = []
         if self.stored is not None:
             # The times of other records must not count: after the server's clock has stepped back, they would end each
             # new start at once.
-            self.now_ms = max(survey.now_ms, self.stored.changed_ms)
+            self.now_ms = max(records_snapshot.now_ms, self.stored.changed_ms)
             if not is_expired(self.stored, self.now_ms):
                 self._decode(self.stored)
 
-        other_records = {path: stored for path, stored in survey.records.items() if path != self.path}
+        other_records = {
+            path: stored for path, stored in records_snapshot.records.items() if path != self.path
+        }
         self.old_starts: list[PlaceRecord] = []
         pauses: list[PlaceRecord] = []
         quiet_requests: list[PlaceRecord] = []

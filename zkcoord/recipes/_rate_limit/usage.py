@@ -35,15 +35,15 @@ class Usage(NamedTuple):
     waiting_processes: int
 
 
-def is_rate_limit(survey: RecordsSnapshot) -> bool:
+def is_rate_limit(records_snapshot: RecordsSnapshot) -> bool:
     """Return whether one path's records include an unexpired rate record, or an unexpired start of release 2.3.0."""
-    for path, stored in survey.records.items():
-        if is_expired(stored, survey.now_ms):
+    for path, stored in records_snapshot.records.items():
+        if is_expired(stored, records_snapshot.now_ms):
             continue
         if is_rate_record(path):
             return True
         try:
-            holder = place_of(path, stored, survey.now_ms).holder
+            holder = place_of(path, stored, records_snapshot.now_ms).holder
         except QueueConflictError:
             continue
         if starter_of(holder):
@@ -51,14 +51,14 @@ def is_rate_limit(survey: RecordsSnapshot) -> bool:
     return False
 
 
-def usage_of(survey: RecordsSnapshot) -> Usage:
+def usage_of(records_snapshot: RecordsSnapshot) -> Usage:
     """
     Sum up the records of one path.
 
     Raises:
         QueueConflictError: a record is damaged, or a newer release has written it.
     """
-    snapshot = Snapshot(survey)
+    snapshot = Snapshot(records_snapshot)
     windows = dict(snapshot.windows)
     if MAIN not in windows and snapshot.old_starts:
         strictest = min(snapshot.old_starts, key=lambda start: start.places)

@@ -79,20 +79,20 @@ class PlaceAcquisition:
         places: int,
         holder: str,
         ttl_ms: int,
-        wait: Deadline,
+        deadline: Deadline,
         before_write: Callable[[], None] | None,
-        given_back: Collection[tuple[str, str, int]],
+        deferred_releases: Collection[tuple[str, str, int]],
     ) -> None:
         self._store = store
         self._path = path
         self._places = places
         self._holder = holder
         self._ttl_ms = ttl_ms
-        self._wait = wait
+        self._wait = deadline
         self._before_write = before_write
-        self._given_back = given_back
+        self._given_back = deferred_releases
         # Until when the call keeps trying for a place that is free, even past its timeout.
-        self._patience = wait.at_least(_TRY_S if wait.limit_s == 0 else _LEAST_S)
+        self._patience = deadline.at_least(_TRY_S if deadline.limit_s == 0 else _LEAST_S)
         # The grant of the name lock, once this call has acquired it.
         self._name: Grant | None = None
         # How many callers were ahead when this call last left the queue.
@@ -308,14 +308,14 @@ def sweep_sometimes(store: ReservationStore, timeout_s: float | None) -> None:
         _sweep(store, sweep_s)
 
 
-def _sweep(store: ReservationStore, limit_s: float) -> None:
+def _sweep(store: ReservationStore, timeout_s: float) -> None:
     """
     Delete expired places of reservations near the store's path, which nobody may ever use again.
 
     It reads random samples until one has no expired place, or its time or its number of deletes is used up.
     """
-    last_start = Deadline(limit_s / 2)
-    deadline = Deadline(limit_s)
+    last_start = Deadline(timeout_s / 2)
+    deadline = Deadline(timeout_s)
     deletes_left = _MOST_SWEPT
     with suppress(ZkCoordError):  # they may be another user's, or on a server that is slow or down
         while (

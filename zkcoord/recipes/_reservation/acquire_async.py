@@ -92,20 +92,20 @@ class AsyncPlaceAcquisition:
         places: int,
         holder: str,
         ttl_ms: int,
-        wait: Deadline,
+        deadline: Deadline,
         before_write: Callable[[], None] | None,
-        given_back: Collection[tuple[str, str, int]],
+        deferred_releases: Collection[tuple[str, str, int]],
     ) -> None:
         self._store = store
         self._path = path
         self._places = places
         self._holder = holder
         self._ttl_ms = ttl_ms
-        self._wait = wait
+        self._wait = deadline
         self._before_write = before_write
-        self._given_back = given_back
+        self._given_back = deferred_releases
         # Until when the call keeps trying for a place that is free, even past its timeout.
-        self._patience = wait.at_least(_TRY_S if wait.limit_s == 0 else _LEAST_S)
+        self._patience = deadline.at_least(_TRY_S if deadline.limit_s == 0 else _LEAST_S)
         # The grant of the name lock, once this call has acquired it.
         self._name: AsyncGrant | None = None
         # How many callers were ahead when this call last left the queue.
@@ -321,14 +321,14 @@ async def sweep_sometimes_async(store: AsyncReservationStore, timeout_s: float |
         await _sweep_async(store, sweep_s)
 
 
-async def _sweep_async(store: AsyncReservationStore, limit_s: float) -> None:
+async def _sweep_async(store: AsyncReservationStore, timeout_s: float) -> None:
     """
     Delete expired places of reservations near the store's path, which nobody may ever use again.
 
     It reads random samples until one has no expired place, or its time or its number of deletes is used up.
     """
-    last_start = Deadline(limit_s / 2)
-    deadline = Deadline(limit_s)
+    last_start = Deadline(timeout_s / 2)
+    deadline = Deadline(timeout_s)
     deletes_left = _MOST_SWEPT
     with suppress(ZkCoordError):  # they may be another user's, or on a server that is slow or down
         while (

@@ -61,7 +61,7 @@ def check_ttl_ms(ttl: object) -> int:
     return ceil(ttl_s * 1000)
 
 
-def request_deadline(timeout: float | timedelta | None, try_s: float) -> Deadline:
+def request_deadline(timeout: float | timedelta | None, request_timeout_s: float) -> Deadline:
     """Return the deadline for a timeout. A timeout of 0 means one attempt, which gets `request_timeout_s`."""
     deadline = Deadline(timeout)
-    return Deadline(try_s) if deadline.limit_s == 0 else deadline
+    return Deadline(request_timeout_s) if deadline.limit_s == 0 else deadline

@@ -134,13 +134,13 @@ class ItemFinder:
             claimer, deadline, began
         )
 
-    def next_check_in_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, searched_at: float) -> float:
         """
         Return the seconds until a listing is due, or until a delayed item is, whichever comes first.
 
         Items that were due at `searched_at`, the wall time of the caller's last search, do not count.
         """
-        return min(listing.next_check_in_s(looked_at) for listing in self._all_listings())
+        return min(listing.next_check_in_s(searched_at) for listing in self._all_listings())
 
     def may_have_item(self) -> bool:
         """Return whether the listings show a free item, or have missed a change that may have brought one."""
@@ -293,7 +293,7 @@ class ItemFinder:
         finally:
             if self._trying.get(entry.name) is claimed:
                 try:
-                    self._taken.set_present(entry.name, is_there=True)
+                    self._taken.set_present(entry.name, is_present=True)
                 finally:
                     del self._trying[entry.name]
                 if claimed.is_ended_or_lost:
@@ -305,7 +305,7 @@ class ItemFinder:
 
     def on_claim_deleted(self, name: str) -> None:
         """Remove a claim that this object has deleted from the listing, without waiting for the watch event."""
-        self._taken.set_present(name, is_there=False)
+        self._taken.set_present(name, is_present=False)
         self.wake()
 
     def wake(self) -> None:

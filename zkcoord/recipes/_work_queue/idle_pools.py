@@ -130,12 +130,12 @@ class IdlePoolQueue:
         finally:
             grant.release()
 
-    def _watch(self, is_over: Callable[[], bool], limit_s: float) -> None:
+    def _watch(self, is_done: Callable[[], bool], timeout_s: float) -> None:
         """Let the pool watch until `is_done` returns True, `timeout_s` has passed, or `stop` is called."""
         self.is_watching = True
         try:
             self._on_turn()
-            self._wait_for(is_over, limit_s)
+            self._wait_for(is_done, timeout_s)
         finally:
             self.is_watching = False
 

@@ -153,12 +153,12 @@ class AsyncIdlePoolQueue:
         finally:
             await grant.release()
 
-    async def _watch(self, is_over: Callable[[], bool], limit_s: float) -> None:
+    async def _watch(self, is_done: Callable[[], bool], timeout_s: float) -> None:
         """Let the pool watch until `is_done` returns True, `timeout_s` has passed, or `stop` is called."""
         self.is_watching = True
         try:
             self._on_turn()
-            await self._wait_for(is_over, limit_s)
+            await self._wait_for(is_done, timeout_s)
         finally:
             self.is_watching = False
 

@@ -102,11 +102,11 @@ class ChildrenCache:
         """Whether the children are known to have changed since the last listing began."""
         return self._changes != self._seen
 
-    def set_present(self, name: str, *, is_there: bool) -> None:
+    def set_present(self, name: str, *, is_present: bool) -> None:
         """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
         names = self.names
-        if is_there != (name in names):
-            (names.add if is_there else names.discard)(name)
+        if is_present != (name in names):
+            (names.add if is_present else names.discard)(name)
             self._changes += 1
 
     def read(self, since: float, **call_options: Any) -> None:
@@ -122,13 +122,13 @@ class ChildrenCache:
             partial(self._is_due, since, clock.now()), partial(self._list, call_options), call_options
         )
 
-    def _list(self, by: dict[str, Any]) -> None:
+    def _list(self, call_options: dict[str, Any]) -> None:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
-        client = Coordinator.of(by.get("client"))
+        client = Coordinator.of(call_options.get("client"))
         try:
-            reply = children_and_stat(self.path, self._changed, **by)
+            reply = children_and_stat(self.path, self._changed, **call_options)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
         if reply is None:
@@ -228,12 +228,12 @@ class ChildrenCache:
         is_recent = clock.now() < self._began + RELIST_INTERVAL_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
-    def next_check_in_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, searched_at: float) -> float:
         """
         Return the seconds until the next listing is due, or until a delayed item is, whichever comes first.
 
-        Items that were due at `looked_at`, the wall time of the caller's last search, do not count.
+        Items that were due at `searched_at`, the wall time of the caller's last search, do not count.
         """
-        due_times_ms = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
+        due_times_ms = (entry.due_ms for entry in self._entries if entry.due_ms > searched_at * 1000)
         due_s = min(due_times_ms, default=math.inf) / 1000 - clock.wall()
         return max(0.0, min(self._due_at() - clock.now(), due_s))

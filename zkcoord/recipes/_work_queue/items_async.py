@@ -63,9 +63,9 @@ def parse_item_name(name: str) -> ItemName | None:
     return ItemName(int(priority), int(sequence), name, int(due_ms), int(earlier_attempts), item_id)
 
 
-def item_prefix(priority: int, due_ms: int, before: int, item_id: str) -> str:
+def item_prefix(priority: int, due_ms: int, earlier_attempts: int, item_id: str) -> str:
     """Return an item's name without the sequence number, which the server appends."""
-    return f"{priority:04d}-{due_ms}-{before}-{item_id}-"
+    return f"{priority:04d}-{due_ms}-{earlier_attempts}-{item_id}-"
 
 
 def item_prefix_of(name: str) -> str:
@@ -161,11 +161,11 @@ class AsyncChildrenCache:
         """Whether the children are known to have changed since the last listing began."""
         return self._changes != self._seen
 
-    def set_present(self, name: str, *, is_there: bool) -> None:
+    def set_present(self, name: str, *, is_present: bool) -> None:
         """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
         names = self.names
-        if is_there != (name in names):
-            (names.add if is_there else names.discard)(name)
+        if is_present != (name in names):
+            (names.add if is_present else names.discard)(name)
             self._changes += 1
 
     async def read(self, since: float, **call_options: Any) -> None:
@@ -181,13 +181,13 @@ class AsyncChildrenCache:
             partial(self._is_due, since, clock.now()), partial(self._list, call_options), call_options
         )
 
-    async def _list(self, by: dict[str, Any]) -> None:
+    async def _list(self, call_options: dict[str, Any]) -> None:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
-        client = Coordinator.of(by.get("client"))
+        client = Coordinator.of(call_options.get("client"))
         try:
-            reply = await children_and_stat_async(self.path, self._changed, **by)
+            reply = await children_and_stat_async(self.path, self._changed, **call_options)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
         if reply is None:
@@ -287,12 +287,12 @@ class AsyncChildrenCache:
         is_recent = clock.now() < self._began + RELIST_INTERVAL_S
         return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
 
-    def next_check_in_s(self, looked_at: float) -> float:
+    def next_check_in_s(self, searched_at: float) -> float:
         """
         Return the seconds until the next listing is due, or until a delayed item is, whichever comes first.
 
-        Items that were due at `looked_at`, the wall time of the caller's last search, do not count.
+        Items that were due at `searched_at`, the wall time of the caller's last search, do not count.
         """
-        due_times_ms = (entry.due_ms for entry in self._entries if entry.due_ms > looked_at * 1000)
+        due_times_ms = (entry.due_ms for entry in self._entries if entry.due_ms > searched_at * 1000)
         due_s = min(due_times_ms, default=math.inf) / 1000 - clock.wall()
         return max(0.0, min(self._due_at() - clock.now(), due_s))

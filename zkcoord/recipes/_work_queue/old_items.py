@@ -42,15 +42,15 @@ def finish_conversion(record: Record, client: Client, deadline: Deadline) -> Non
     _change(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
-def _change(record: Record, old: bytes, new: bytes, client: Client, deadline: Deadline) -> None:
+def _change(record: Record, old_data: bytes, new_data: bytes, client: Client, deadline: Deadline) -> None:
     """Replace the record's data by `new_data`, if it equals `old_data` apart from whitespace."""
     while node := znodes.get(record.path, client=client, timeout=deadline):
-        if b"".join(node.data.split()) != old:
+        if b"".join(node.data.split()) != old_data:
             return
         if deadline.is_over:
             raise _unfinished(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
-            znodes.replace(record.path, node, new, client=client, timeout=deadline)
+            znodes.replace(record.path, node, new_data, client=client, timeout=deadline)
 
 
 def move_old(path: str, directory: str, names: Iterable[str], client: Client, deadline: Deadline) -> bool:

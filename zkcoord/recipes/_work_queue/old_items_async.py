@@ -48,15 +48,17 @@ async def finish_conversion_async(record: Record, client: Client, deadline: Dead
     await _change_async(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
-async def _change_async(record: Record, old: bytes, new: bytes, client: Client, deadline: Deadline) -> None:
+async def _change_async(
+    record: Record, old_data: bytes, new_data: bytes, client: Client, deadline: Deadline
+) -> None:
     """Replace the record's data by `new_data`, if it equals `old_data` apart from whitespace."""
     while node := await znodes.get_async(record.path, client=client, timeout=deadline):
-        if b"".join(node.data.split()) != old:
+        if b"".join(node.data.split()) != old_data:
             return
         if deadline.is_over:
             raise _unfinished(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
-            await znodes.replace_async(record.path, node, new, client=client, timeout=deadline)
+            await znodes.replace_async(record.path, node, new_data, client=client, timeout=deadline)
 
 
 async def move_old_async(

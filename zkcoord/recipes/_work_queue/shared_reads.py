@@ -52,7 +52,12 @@ class SharedRead:
         # The callers, oldest first. It is used as an ordered set.
         self._turns: dict[_PendingRead, None] = {}
 
-    def run(self, is_needed: Callable[[], object], read: Callable[[], None], by: dict[str, Any]) -> None:
+    def run(
+        self,
+        is_needed: Callable[[], object],
+        read: Callable[[], None],
+        call_options: dict[str, Any],
+    ) -> None:
         """
         Call `read`, unless `is_needed` is false by the time the callers ahead have finished.
 
@@ -61,12 +66,12 @@ class SharedRead:
         if not is_needed():
             return
         own_read = _PendingRead()
-        deadline = Deadline.of(by.get("timeout"))
+        deadline = Deadline.of(call_options.get("timeout"))
         try:
             self._turns[own_read] = None
             while (first_read := self._first_for(own_read)) is not own_read and is_needed():
                 if deadline.is_over:
-                    raise Coordinator.of(by.get("client")).error_for()
+                    raise Coordinator.of(call_options.get("client")).error_for()
                 self._wait_for(first_read, own_read, deadline)
             if is_needed():
                 read()
@@ -130,10 +135,10 @@ class ClaimerQueue:
         """Return whether a claimer is the oldest of its group."""
         return self._lines.get(claimer.group, [])[:1] == [claimer]
 
-    def wake(self, most: int | None = 1) -> None:
+    def wake(self, count: int | None = 1) -> None:
         """Wake the first `count` claimers of each group; all with None. Safe from any thread."""
         for queue in self._lines.copy().values():
-            for claimer in queue[:most]:
+            for claimer in queue[:count]:
                 claimer.woken.set()
 
     def wake_all(self) -> None:
