@@ -51,9 +51,8 @@ class RecordProtocolMember(BarrierMember):
         """
         with self._trees(deadline) as trees:
             for tree in trees:
-                barrier_node, member_node = (
-                    (tree[""], tree.get(ALIVE_PREFIX + self._me)) if tree else (None, None)
-                )
+                barrier_node = tree[""] if tree else None
+                member_node = tree.get(ALIVE_PREFIX + self._me) if tree else None
                 state = self._decode(barrier_node)
                 if not self._is_present(barrier_node, member_node, deadline):
                     continue

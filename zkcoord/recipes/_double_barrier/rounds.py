@@ -92,7 +92,8 @@ class BarrierState:
         if self.inside and not alive & {*self.members}:  # all have died, so none would end this round
             return self.after_round_end(tuple(member for member in self.members if member not in self.left))
         members = tuple(member for member in self.members if member in alive or member == me)
-        members += (me,) * (me not in members)
+        if me not in members:
+            members += (me,)
         if self.inside or members == self.members:
             return None
         return replace(self, members=members, inside=len(members) == self.count)

@@ -34,6 +34,7 @@ from zkcoord.recipes._rate_limit.writer_async import (
     _MAX_DELETES,
     _MAX_GATHER_S,
     _MAX_RACE_S,
+    _MAX_TIMEOUT_FACTOR,
     _MIN_ANSWER_S,
     _PROCESS_TAG,
     _QUEUE_LOCK_STEP_S,
@@ -192,7 +193,7 @@ class Writer(SharedWorker):
         """
         Return the deadline for a request. It allows more time after each failure, since the store may only be slow.
         """
-        return Deadline(self.answer_s * min(1 + self._outages, 4))
+        return Deadline(self.answer_s * min(1 + self._outages, _MAX_TIMEOUT_FACTOR))
 
     def _mark_heard(self, calls: list[Call], blocked_reason: str) -> None:
         """

@@ -34,6 +34,9 @@ from zkcoord.recipes.errors import RateLimitError
 #: The store has at least this many seconds to reply, even if a call's timeout is shorter.
 _MIN_ANSWER_S = 3.0
 
+#: After failed rounds, the store has up to this many times as long.
+_MAX_TIMEOUT_FACTOR = 4
+
 #: The longest sleep between two rounds, in seconds.
 MAX_SLEEP_S = MAX_READ_GAP_MS / 1000
 
@@ -208,7 +211,7 @@ class AsyncWriter(AsyncSharedWorker):
         """
         Return the deadline for a request. It allows more time after each failure, since the store may only be slow.
         """
-        return Deadline(self.answer_s * min(1 + self._outages, 4))
+        return Deadline(self.answer_s * min(1 + self._outages, _MAX_TIMEOUT_FACTOR))
 
     def _mark_heard(self, calls: list[Call], blocked_reason: str) -> None:
         """

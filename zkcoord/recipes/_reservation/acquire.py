@@ -36,6 +36,7 @@ from zkcoord.recipes._reservation.acquire_async import (
     _AGAIN_S,
     _LEAST_S,
     _MOST_SWEPT,
+    _SKIPPED_BACKOFFS,
     _SWEEP_EVERY,
     _SWEEP_S,
     _TRY_S,
@@ -238,7 +239,7 @@ class PlaceAcquisition:
             reread_deadline = self._wait.within(
                 min(_AGAIN_S, *(place.remaining or _AGAIN_S for place in result))
             )
-            tries = 4
+            tries = _SKIPPED_BACKOFFS
             known_paths = {place.path for place in result}
             # Until a place expires or it is time to read again, poll only the names of the records.
             while not reread_deadline.is_over:
@@ -246,9 +247,8 @@ class PlaceAcquisition:
                 backoff(tries, timeout=reread_deadline)
                 grant.check()
                 names = self._store.children(self._path, self._limit())
-                if known_paths != set(
-                    filter(is_reservation_record, (f"{self._path}/{name}" for name in names))
-                ):
+                child_paths = (f"{self._path}/{name}" for name in names)
+                if known_paths != set(filter(is_reservation_record, child_paths)):
                     break
         return result
 
@@ -271,14 +271,12 @@ class PlaceAcquisition:
             places = unexpired_places(snapshot)
             own_place = place_held_by(places, self._holder)
             is_full = not has_free_place(places, self._places)
-            if (
-                own_place is None
-                and is_full
-                and (deferred_places := [place for place in places if place.key in self._given_back])
-            ):
-                # Release that place now, or the caller would wait for the end of its own block.
-                store.remove(deferred_places[0].path, deferred_places[0].stored, self._limit())
-                continue
+            if own_place is None and is_full:
+                deferred_place = next((place for place in places if place.key in self._given_back), None)
+                if deferred_place is not None:
+                    # Release that place now, or the caller would wait for the end of its own block.
+                    store.remove(deferred_place.path, deferred_place.stored, self._limit())
+                    continue
             if own_place is None and (grant is None or is_full):
                 return places
             if self._before_write is not None:

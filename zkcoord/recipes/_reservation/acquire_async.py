@@ -57,6 +57,9 @@ _TURN_S = 0.25
 #: Seconds after which the holder of the queue lock reads the records again, since a renewal can shorten a place.
 _AGAIN_S = 5.0
 
+#: Its polls in between skip this many of the backoff's first and shortest pauses.
+_SKIPPED_BACKOFFS = 4
+
 #: One call in this many does a *sweep*: it deletes expired places of other paths.
 _SWEEP_EVERY = 32
 #: The most places that a sweep deletes. That is twice as many as the calls between two sweeps can add.
@@ -251,7 +254,7 @@ class AsyncPlaceAcquisition:
             reread_deadline = self._wait.within(
                 min(_AGAIN_S, *(place.remaining or _AGAIN_S for place in result))
             )
-            tries = 4
+            tries = _SKIPPED_BACKOFFS
             known_paths = {place.path for place in result}
             # Until a place expires or it is time to read again, poll only the names of the records.
             while not reread_deadline.is_over:
@@ -259,9 +262,8 @@ class AsyncPlaceAcquisition:
                 await backoff_async(tries, timeout=reread_deadline)
                 grant.check()
                 names = await self._store.children(self._path, self._limit())
-                if known_paths != set(
-                    filter(is_reservation_record, (f"{self._path}/{name}" for name in names))
-                ):
+                child_paths = (f"{self._path}/{name}" for name in names)
+                if known_paths != set(filter(is_reservation_record, child_paths)):
                     break
         return result
 
@@ -284,14 +286,12 @@ class AsyncPlaceAcquisition:
             places = unexpired_places(snapshot)
             own_place = place_held_by(places, self._holder)
             is_full = not has_free_place(places, self._places)
-            if (
-                own_place is None
-                and is_full
-                and (deferred_places := [place for place in places if place.key in self._given_back])
-            ):
-                # Release that place now, or the caller would wait for the end of its own block.
-                await store.remove(deferred_places[0].path, deferred_places[0].stored, self._limit())
-                continue
+            if own_place is None and is_full:
+                deferred_place = next((place for place in places if place.key in self._given_back), None)
+                if deferred_place is not None:
+                    # Release that place now, or the caller would wait for the end of its own block.
+                    await store.remove(deferred_place.path, deferred_place.stored, self._limit())
+                    continue
             if own_place is None and (grant is None or is_full):
                 return places
             if self._before_write is not None:

@@ -23,20 +23,14 @@ LONGEST_TTL_S = 3_660 * 86_400
 
 _LONGEST_NAME = 200
 
+#: What the paths of a reservation's own locks and records contain.
+_RESERVED_PARTS = (f"{QUEUE_LOCK_SUFFIX}/", f"/{NAME_LOCKS_SEGMENT}/", PLACE_PREFIX, PAUSE_PREFIX, "/%now/")
+
 
 def check_own_path(path: str) -> str:
     """Return a reservation's checked path. It must not have a segment that reservations use for their own entries."""
     checked_path = check_path(path)
-    if any(
-        reserved_part in f"{checked_path}/"
-        for reserved_part in (
-            f"{QUEUE_LOCK_SUFFIX}/",
-            f"/{NAME_LOCKS_SEGMENT}/",
-            PLACE_PREFIX,
-            PAUSE_PREFIX,
-            "/%now/",
-        )
-    ):
+    if any(reserved_part in f"{checked_path}/" for reserved_part in _RESERVED_PARTS):
         raise ConfigError(
             f"path {path!r:.80} is a part of another reservation: encode it with zkcoord.quote()"
         )

@@ -130,9 +130,9 @@ class ItemFinder:
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = Claimer(self.waiters)
-        return self.claim_first_free(claimer, deadline, 0.0) or self.claim_first_free(
-            claimer, deadline, began
-        )
+        if claimed := self.claim_first_free(claimer, deadline, 0.0):
+            return claimed
+        return self.claim_first_free(claimer, deadline, began)
 
     def next_check_in_s(self, searched_at: float) -> float:
         """

@@ -155,9 +155,9 @@ class AsyncItemFinder:
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = AsyncClaimer(self.waiters)
-        return await self.claim_first_free(claimer, deadline, 0.0) or await self.claim_first_free(
-            claimer, deadline, began
-        )
+        if claimed := await self.claim_first_free(claimer, deadline, 0.0):
+            return claimed
+        return await self.claim_first_free(claimer, deadline, began)
 
     def next_check_in_s(self, searched_at: float) -> float:
         """

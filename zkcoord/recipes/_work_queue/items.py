@@ -106,7 +106,10 @@ class ChildrenCache:
         """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
         names = self.names
         if is_present != (name in names):
-            (names.add if is_present else names.discard)(name)
+            if is_present:
+                names.add(name)
+            else:
+                names.discard(name)
             self._changes += 1
 
     def read(self, since: float, **call_options: Any) -> None:
@@ -135,11 +138,12 @@ class ChildrenCache:
             raise NoNodeError
         pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
         pause_ends_at = clock.now() + pause_s
-        names = set(reply[0])
-        stamp = _stamp_of(reply[1], client)
+        children, stat = reply
+        names = set(children)
+        stamp = _stamp_of(stat, client)
         entry_by_name = {entry.name: entry for entry in self._entries}
         entries = sorted(
-            entry for name in reply[0] if (entry := entry_by_name.get(name) or parse_item_name(name))
+            entry for name in children if (entry := entry_by_name.get(name) or parse_item_name(name))
         )
         if began >= self._began:  # otherwise this listing has hung, and a newer one has overtaken it
             self.names = names
@@ -217,7 +221,8 @@ class ChildrenCache:
             for entry in self._entries
             if entry.due_ms <= now_ms and entry.name not in done and entry.name not in busy
         )
-        return random.SystemRandom().choice(list(islice(free_entries, spread)) or [None])
+        candidates = list(islice(free_entries, spread))
+        return random.SystemRandom().choice(candidates) if candidates else None
 
     def has_known_free_item(self, busy: set[str]) -> bool:
         """

@@ -21,6 +21,7 @@ from zkcoord import (
 )
 from zkcoord._stores.zookeeper.znodes.calls import check_transaction
 from zkcoord.recipes._work_queue.items import item_prefix_of
+from zkcoord.recipes._work_queue.layout_async import _PRIORITY_DIGITS
 from zkcoord.recipes._work_queue.layout_async import AsyncQueueLayout as AsyncQueueLayout
 from zkcoord.recipes._work_queue.old_items import begin_conversion, finish_conversion
 from zkcoord.znodes import Client, Deadline, Record
@@ -102,7 +103,7 @@ class QueueLayout:
         """Add the creation of items to the transaction `writes`. `items` has the data of each item by its name."""
         acl = list(Coordinator.of(self.client).acl)
         for name, data in items.items():
-            writes.create(f"{self.path}/items/{name[:4]}/{name}", data, acl, sequence=True)
+            writes.create(f"{self.path}/items/{name[:_PRIORITY_DIGITS]}/{name}", data, acl, sequence=True)
 
     def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """
@@ -113,7 +114,7 @@ class QueueLayout:
         Raises:
             ConnectionLostError: the deadline has passed. ``maybe_applied`` covers all attempts.
         """
-        priority = next(iter(items))[:4]
+        priority = next(iter(items))[:_PRIORITY_DIGITS]
         call_options = self.call_options(deadline)
         maybe_applied = False
         directory = f"items/{priority}"
@@ -121,9 +122,10 @@ class QueueLayout:
         while True:
             self.ensure_directories(deadline, directory)
             try:
-                names = znodes.children(f"{self.path}/{directory}", **call_options) if maybe_applied else None
-                if any(item_prefix_of(name) in items for name in names or ()):
-                    break
+                if maybe_applied:
+                    names = znodes.children(f"{self.path}/{directory}", **call_options)
+                    if any(item_prefix_of(name) in items for name in names or ()):
+                        break
                 if znodes.transaction(write, **call_options):
                     break
                 self.forget_directories()  # the directory was deleted

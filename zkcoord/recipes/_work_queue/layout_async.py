@@ -23,6 +23,9 @@ from zkcoord.recipes._work_queue.items_async import item_prefix_of
 from zkcoord.recipes._work_queue.old_items_async import begin_conversion_async, finish_conversion_async
 from zkcoord.znodes import Client, Deadline, Record
 
+#: An item's name begins with this many digits of its priority, which are also the name of its directory.
+_PRIORITY_DIGITS = 4
+
 
 class AsyncQueueLayout:
     """
@@ -100,7 +103,7 @@ class AsyncQueueLayout:
         """Add the creation of items to the transaction `writes`. `items` has the data of each item by its name."""
         acl = list(Coordinator.of(self.client).acl)
         for name, data in items.items():
-            writes.create(f"{self.path}/items/{name[:4]}/{name}", data, acl, sequence=True)
+            writes.create(f"{self.path}/items/{name[:_PRIORITY_DIGITS]}/{name}", data, acl, sequence=True)
 
     async def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """
@@ -111,7 +114,7 @@ class AsyncQueueLayout:
         Raises:
             ConnectionLostError: the deadline has passed. ``maybe_applied`` covers all attempts.
         """
-        priority = next(iter(items))[:4]
+        priority = next(iter(items))[:_PRIORITY_DIGITS]
         call_options = self.call_options(deadline)
         maybe_applied = False
         directory = f"items/{priority}"
@@ -119,13 +122,10 @@ class AsyncQueueLayout:
         while True:
             await self.ensure_directories(deadline, directory)
             try:
-                names = (
-                    await znodes.children_async(f"{self.path}/{directory}", **call_options)
-                    if maybe_applied
-                    else None
-                )
-                if any(item_prefix_of(name) in items for name in names or ()):
-                    break
+                if maybe_applied:
+                    names = await znodes.children_async(f"{self.path}/{directory}", **call_options)
+                    if any(item_prefix_of(name) in items for name in names or ()):
+                        break
                 if await znodes.transaction_async(write, **call_options):
                     break
                 self.forget_directories()  # the directory was deleted

@@ -261,9 +261,10 @@ class ConsumerPool:
         finder = self._finder
         searched_at = clock.wall()
         no_deadline = Deadline(None)
-        if claimed := finder.claim_first_free(claimer, no_deadline, 0.0) or finder.claim_first_free(
-            claimer, no_deadline, began
-        ):
+        claimed = finder.claim_first_free(claimer, no_deadline, 0.0)
+        if claimed is None:
+            claimed = finder.claim_first_free(claimer, no_deadline, began)
+        if claimed is not None:
             self._retries.record_success()
             return claimed
         self._line.on_worker_idle(claimer)

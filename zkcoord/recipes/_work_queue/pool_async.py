@@ -295,9 +295,10 @@ class AsyncConsumerPool:
         finder = self._finder
         searched_at = clock.wall()
         no_deadline = Deadline(None)
-        if claimed := await finder.claim_first_free(
-            claimer, no_deadline, 0.0
-        ) or await finder.claim_first_free(claimer, no_deadline, began):
+        claimed = await finder.claim_first_free(claimer, no_deadline, 0.0)
+        if claimed is None:
+            claimed = await finder.claim_first_free(claimer, no_deadline, began)
+        if claimed is not None:
             self._retries.record_success()
             return claimed
         self._line.on_worker_idle(claimer)

@@ -82,15 +82,10 @@ class AsyncSharedRead:
 
     def _first_for(self, own_read: _AsyncPendingRead) -> _AsyncPendingRead:
         """Return the oldest read that `own_read` must wait for; `own_read` itself if it can be sent now."""
-        pending_reads = list(self._turns)
-        return next(
-            (
-                pending
-                for pending in pending_reads
-                if pending.group is own_read.group or not pending.hung_elsewhere.is_over
-            ),
-            own_read,
-        )
+        for pending in list(self._turns):
+            if pending.group is own_read.group or not pending.hung_elsewhere.is_over:
+                return pending
+        return own_read
 
     async def _wait_for(
         self, first_read: _AsyncPendingRead, own_read: _AsyncPendingRead, deadline: Deadline
