@@ -1,8 +1,13 @@
 """
-The calls of one process that want to change one value. The first in line writes, also for those behind it.
+Queues the calls of one process that want to change one counter, so that one write can apply many changes.
 
-The line only saves requests. Two calls may write at once without harm, since each write names the version that it has
-read. Only `recipes.counter` uses this.
+Each call is a `PendingUpdate`. The first update in the queue reads the counter's znode and writes the new value. Its
+write also applies the changes of updates that wait behind it; together they are a *batch*. Each write has a random id,
+and the znode stores the ids of its last writes. So a later read shows whether a write was applied even if its reply was
+lost. Until its outcome is known, a write is *unconfirmed*.
+
+The queue only saves requests. Two calls may write at once without harm, since each write requires the znode to still
+have the version that was read. Only `recipes.counter` uses this module, and sends the requests.
 """
 
 import os
@@ -18,36 +23,57 @@ from zkcoord._runtime.mail import Flag
 
 @dataclass(eq=False)
 class PendingUpdate:
-    """One change, from the call until it returns."""
+    """
+    One call's change of the counter, from the start of the call until it returns.
+
+    Attributes:
+        change: takes the current value, which is None if there is none yet. It returns the new value, or None to leave
+            the value as it is.
+        wakeup: set when the change has been applied, or when this update has become the first in the queue.
+        caller: the thread or task that makes the call.
+        is_batchable: whether another call may include this change in its write.
+        unconfirmed_writes: the writes that may have applied this change, by id. For each, it has the znode's version
+            before the write, and this call's result if the write was applied.
+        result: the counter's value right after this change; None until the change is known to be applied.
+    """
 
     change: Callable[[Any | None], Any | None]
-    wakeup: Flag  # set when it is done, or the first in line
-    caller: object  # its thread or task
-    is_batchable: bool  # whether other calls may write it
-    #: The writes that may have applied it, by their ids: the version before, and this call's result.
+    wakeup: Flag
+    caller: object
+    is_batchable: bool
     unconfirmed_writes: dict[str, tuple[int, Any]] = field(default_factory=dict)
     result: Any | None = None
 
     @property
     def can_board(self) -> bool:
-        """One that may have been applied has to wait for `UpdateQueue.resolve_unconfirmed`."""
+        """
+        Whether another call may add this change to its batch now.
+
+        A change that may have been applied must wait until `UpdateQueue.resolve_unconfirmed` knows the outcome.
+        Otherwise it could be applied twice.
+        """
         return self.is_batchable and not self.unconfirmed_writes
 
 
 class UpdateQueue:
-    """Calls in the order of their arrival. Thread-safe without a lock, which Ctrl-C or a fork could leave held."""
+    """
+    The pending updates of one counter, in the order of their arrival.
+
+    It is thread-safe without a lock, which Ctrl-C or a fork could leave held.
+    """
 
     def __init__(self) -> None:
-        self.updates: dict[PendingUpdate, None] = {}
+        self.updates: dict[PendingUpdate, None] = {}  # used as an ordered set
 
     @property
     def first(self) -> PendingUpdate | None:
+        """The oldest update in the queue; None if the queue is empty."""
         while True:
-            with suppress(RuntimeError):  # another thread has changed the line
+            with suppress(RuntimeError):  # another thread has changed the queue
                 return next(iter(self.updates), None)
 
     def leave(self, call: PendingUpdate) -> None:
-        """Take a call out of the line, and wake the first."""
+        """Remove an update if it is in the queue, and wake the update that is then the first."""
         self.updates.pop(call, None)
         if first := self.first:
             first.wakeup.set()
@@ -55,51 +81,76 @@ class UpdateQueue:
     def build_batch(
         self, call: PendingUpdate, write: str, version: int, value: Any
     ) -> tuple[dict[PendingUpdate, Any], Any]:
-        """Add the waiting changes to a write in which `call` makes `value`. Return all results, and the last."""
+        """
+        Add the waiting changes to a write, and record the write as unconfirmed in each update that it includes.
+
+        Only the first update in the queue adds the changes of others.
+
+        Args:
+            writer: the update whose call sends the write.
+            write_id: the write's id.
+            version: the znode's version before the write.
+            value: the counter's value after the writer's own change.
+
+        Returns:
+            The batch, which maps each included update to its result; and the value to write.
+        """
         call.unconfirmed_writes[write] = (version, value)
-        aboard = {call: value}
-        for other in list(self.updates) if self.first is call else ():
-            if not other.can_board:
+        batch = {call: value}
+        for waiting in list(self.updates) if self.first is call else ():
+            if not waiting.can_board:
                 continue
             try:
-                new = other.change(value)
-            except ZkCoordError:  # it gets its error at its own turn
+                new_value = waiting.change(value)
+            except ZkCoordError:  # its caller gets the error when it makes the change itself
                 continue
-            other.unconfirmed_writes[write] = version, new
-            if (
-                other.is_batchable
-            ):  # only now: a call that stops waiting clears this, and then reads `unconfirmed_writes`
-                aboard[other] = new
-                value = new
+            waiting.unconfirmed_writes[write] = version, new_value
+            # Check again, and only now: a call that stops waiting clears this flag, and then reads
+            # `unconfirmed_writes`. So either it sees this write, or this check sees that it has stopped.
+            if waiting.is_batchable:
+                batch[waiting] = new_value
+                value = new_value
             else:
-                other.unconfirmed_writes.pop(write, None)
-        return aboard, value
+                waiting.unconfirmed_writes.pop(write, None)
+        return batch, value
 
     def mark_applied(self, aboard: dict[PendingUpdate, Any]) -> None:
-        """Give the calls of a write their results."""
-        for call, result in aboard.items():
-            call.result = result
-            self.updates.pop(call, None)
-            call.wakeup.set()
+        """Give each update of an applied batch its result, remove it from the queue, and wake its caller."""
+        for update, result in aboard.items():
+            update.result = result
+            self.updates.pop(update, None)
+            update.wakeup.set()
 
     def mark_refused(self, aboard: Iterable[PendingUpdate], write: str) -> None:
-        """Note that a write will never be applied."""
-        for call in aboard:
-            call.unconfirmed_writes.pop(write, None)
+        """Remove a write that will never be applied from the unconfirmed writes of the updates in its batch."""
+        for update in aboard:
+            update.unconfirmed_writes.pop(write, None)
 
     def resolve_unconfirmed(self, reader: PendingUpdate, recent: set[str], version: int, room: float) -> None:
-        """Decide on writes without an answer, by the ids of the last `room` writes up to `version`."""
-        for call in (reader, *self.updates):
-            for write, (before, result) in call.unconfirmed_writes.copy().items():
-                if write in recent:
-                    self.mark_applied({call: result})
-                elif 0 < version - before <= room:
-                    self.mark_refused([call], write)
+        """
+        After a read of the znode, mark the unconfirmed writes of all updates as applied or refused, where possible.
+
+        A write was applied if the znode lists its id. It will never be applied if the znode has changed since, and
+        would still list the id. Any other write stays unconfirmed.
+
+        Args:
+            reader: the update whose call has read the znode. It need not be in the queue.
+            recent_ids: the ids of the last writes, as the znode lists them.
+            version: the znode's version at the read.
+            max_recent: how many ids the znode stores.
+        """
+        for update in (reader, *self.updates):
+            for write_id, (version_before, result) in update.unconfirmed_writes.copy().items():
+                if write_id in recent:
+                    self.mark_applied({update: result})
+                elif 0 < version - version_before <= room:
+                    self.mark_refused([update], write_id)
 
 
+# The queues that are in use, by process id and key.
 _lines: WeakValueDictionary[object, UpdateQueue] = WeakValueDictionary()
 
 
 def update_queue_for(*key: object) -> UpdateQueue:
-    """Return this process's line for a key. It lives as long as a call uses it."""
+    """Return this process's queue for a key, and create it if needed. It lives as long as a call uses it."""
     return _lines.setdefault((os.getpid(), *key), UpdateQueue())

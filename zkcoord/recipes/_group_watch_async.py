@@ -1,4 +1,9 @@
-"""The watch of a group on a store without watches."""
+"""
+Follows the members of a group on Redis or SQL. These stores have no watches, so it polls.
+
+`AsyncConfigWatch` follows a znode's children, and calls a callback after each change. The subclass here replaces
+its methods that depend on ZooKeeper.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,29 +15,44 @@ from zkcoord.recipes.config_watch_async import AsyncConfigWatch, Config
 
 
 class AsyncGroupWatch(AsyncConfigWatch):
-    """The members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the token of the newest change."""
+    """
+    The watch that ``AsyncGroup.follow`` returns on Redis and SQL.
+
+    `Config.value` has the members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the fencing token of the
+    newest change.
+    """
 
     def __init__(self, store: AsyncGroupStore, on_change: Callable[[Config], object] | None) -> None:
         super().__init__(store.persistent_entry.path, on_change)
         self._store = store
 
     def _source(self) -> AsyncGroupStore:
+        """Return the store from which the members are read."""
         return self._store
 
     def _states_of(self, source: Any) -> AsyncChangeFeed:
+        """Return a feed that polls the store, and yields the group's members by id."""
         return self._store.poll_members()
 
     def _try_s(self) -> float:
+        """Return the seconds that a call with ``timeout=0`` waits for the first state."""
         return self._store.request_timeout_s
 
     def _error_for(self, error: ZkCoordError | None) -> ZkCoordError:
+        """Return the error to raise after a timeout: `error`, or if that is None, the store's own timeout error."""
         return error or self._store.persistent_entry._timeout_error()
 
     def _is_over(self, source: Any) -> bool:
+        """Return whether no more states will arrive, which here means that the process is exiting."""
         return process.is_exiting()
 
     def _read(self, state: dict[str, tuple[str, int, int]]) -> tuple[Config, object]:
+        """
+        Return the `Config` of a polled state, and the state itself, by which the base class detects a change.
+
+        For each member's id, `state` has the member's data, its token, and the token of its last change.
+        """
         if self._config is not None and state == self._seen:
             return self._config, state
-        newest = max((changed for _, _, changed in state.values()), default=0)
-        return Config({quote(id): data for id, (data, _, _) in state.items()}, True, newest), state
+        newest_token = max((change_token for _, _, change_token in state.values()), default=0)
+        return Config({quote(id): data for id, (data, _, _) in state.items()}, True, newest_token), state

@@ -1,4 +1,4 @@
-"""Records work that was finished after its grant was lost."""
+"""Retries the write that records finished work, when the lock that guarded the work has already been lost."""
 
 from collections.abc import Awaitable, Callable
 
@@ -9,10 +9,12 @@ async def commit_late_async(
     commit: Callable[[float | None], Awaitable[bool]], deadline: znodes.Deadline
 ) -> bool:
     """
-    Call `commit` with the seconds that are left, again while the server refuses it for now; return its result.
+    Call `commit` with the seconds left until `deadline`, and return its result.
+
+    After an outage or a transient refusal by the server, pause and call it again. Other errors are raised at once.
 
     Raises:
-        ConnectionLostError: the server still refuses for now at `deadline`.
+        ConnectionLostError: the outage or refusal has lasted until `deadline`.
     """
     tries = 0
     while True:

@@ -15,6 +15,10 @@ except for heartbeats after a change of the schedule.
 **Not done.** Jobs cannot be added while it runs, take no stored arguments, and do not depend on each other.
 """
 
+# `once` is the decorator in `scheduled.py`. A *job* is a function that it has decorated, and a *slot* is one
+# scheduled time of a job. A *timer* sleeps until a job's next slot is due, and then calls the job. The schedulers
+# here check their functions, and start and stop the timers.
+
 import asyncio
 import functools
 import inspect
@@ -44,45 +48,61 @@ from zkcoord.recipes.scheduled import OnceFunction
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.scheduler")
 
-#: Seconds that `stop` gives cancelled work to record its end.
+#: Seconds that `AsyncScheduler.stop` gives cancelled work to record its end in the store.
 _RECORD_S = 2.0
 
 
 class _ScheduledFunction:
-    """A checked function of a scheduler: a `once` function, or a partial or bound method of one."""
+    """
+    A function that a scheduler has checked: a `once` function, or a partial or bound method of one.
+
+    The constructor raises `ConfigError` if the function has no schedule, or cannot be called without arguments.
+
+    Attributes:
+        call: the function as the user has given it, with all its decorators.
+        name: the function's name, for messages.
+        known: what `once` has recorded about the function, such as its schedule and options.
+        table: computes the scheduled times.
+        job: returns a new `Job` or `AsyncJob`, through which the job's records in the store are read and written.
+        path: the job's path.
+    """
 
     def __init__(self, function: Callable[[], object]) -> None:
         inner, arguments, keywords = _unwrapped(function)
         name = getattr(inner, "__qualname__", None) or f"{inner!r:.80}"
-        known = getattr(inner, "_zkcoord_once", None)
-        if not isinstance(known, OnceFunction):
+        once_function = getattr(inner, "_zkcoord_once", None)
+        if not isinstance(once_function, OnceFunction):
             raise ConfigError(
                 f"{name} has no schedule: give functions with @once(path, slot='30 1 * * *'), each as its own"
                 " argument and without calling it"
             )
-        table = None if isinstance(known.schedule, SlotName) else timetable_of(known.schedule)
-        if table is None:
+        timetable = (
+            None if isinstance(once_function.schedule, SlotName) else timetable_of(once_function.schedule)
+        )
+        if timetable is None:
             raise ConfigError(
-                f"{name} has no schedule, since slot={known.schedule!r} is a name: write one such as '30 1 * * *' or 5m"
+                f"{name} has no schedule, since slot={once_function.schedule!r} is a name: write one such as"
+                " '30 1 * * *' or 5m"
             )
         try:
-            supplied = dict.fromkeys(known.options.supplied)
-            signature_of(known.function).bind(*arguments, **{**supplied, **keywords})
+            supplied = dict.fromkeys(once_function.options.supplied)
+            signature_of(once_function.function).bind(*arguments, **{**supplied, **keywords})
         except TypeError as error:
             raise ConfigError(
                 f"{name} is called without arguments ({error}): give them defaults, or use functools.partial"
             ) from None
         self.call: Callable[[], Any] = function
         self.name = name
-        self.known = known
-        self.table: Timetable = table
-        self.job: Callable[[], Any] = functools.partial(known.job, *arguments, **keywords)
+        self.known = once_function
+        self.table: Timetable = timetable
+        self.job: Callable[[], Any] = functools.partial(once_function.job, *arguments, **keywords)
         self.path: str = self.job().path
 
     def tell(
         self, level: int, event: str, text: str, error: BaseException | None, fields: dict[str, object]
     ) -> None:
-        if error is None or outcome_of_error(error).exit_code:  # not ``sys.exit(0)``
+        """Log an event of this job, with the traceback of `error` if there is one. A ``sys.exit(0)`` is not logged."""
+        if error is None or outcome_of_error(error).exit_code:
             # Logging may use the database: Django's mail to the admins evaluates the querysets of a traceback.
             with user_call(has_caller=False):
                 extra = as_event(event, path=self.path, **fields)
@@ -100,42 +120,67 @@ def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
 
 
 def _checked(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunction]:
+    """
+    Check the functions of a scheduler, and return a `_ScheduledFunction` for each.
+
+    Raise `ConfigError` if there are none, if one cannot be scheduled, or if two have the same path and client.
+    """
     if not functions:
         raise ConfigError("a scheduler needs at least one function")
-    found: dict[tuple[str, object], _ScheduledFunction] = {}
-    for one in map(_ScheduledFunction, functions):
-        client = one.known.client
-        other = found.setdefault((one.path, client if isinstance(client, str) else id(client)), one)
-        if other is not one:
+    function_by_job: dict[tuple[str, object], _ScheduledFunction] = {}
+    for function in map(_ScheduledFunction, functions):
+        client = function.known.client
+        first = function_by_job.setdefault(
+            (function.path, client if isinstance(client, str) else id(client)), function
+        )
+        if first is not function:
             raise ConfigError(
-                f"{other.name} and {one.name} are both the job {one.path}, and only one would run: give each a path"
+                f"{first.name} and {function.name} are both the job {function.path}, and only one would run:"
+                " give each a path"
             )
-    return list(found.values())
+    return list(function_by_job.values())
 
 
 class _PlainTimerJob(TimerJob):
+    """
+    A plain function, as a job of a `JobTimer`. That timer sleeps until a job is due, and runs it on a thread.
+
+    `catch_up_s` is the scheduler's ``catch_up``.
+    """
+
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
+        # A plain function cannot be cancelled, so the timer treats it as hung if it outlasts ``max_hold``.
         self.unstoppable_after_s = function.known.options.max_hold or math.inf
 
     def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
-        # Decorators above `once` may use the database, too.
+        """
+        Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
+        """
+        # `user_call` marks the user's code. It surrounds the whole call: decorators above `once` may use the database,
+        # too.
         with user_call(has_caller=False), self._function.known.with_planned_slot(slot, admit):
             self._function.call()
 
     def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
+        """Log an event that the timer reports. `cause` is an error whose traceback may help."""
         self._function.tell(level, event, text, cause, fields)
 
 
 class _CoroutineTimerJob(AsyncTimerJob):
+    """A coroutine function, as a job of an `AsyncJobTimer`. That timer runs each job that is due in a task."""
+
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
 
     async def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
+        """
+        Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
+        """
         async with user_call_async(has_caller=False):
             with self._function.known.with_planned_slot(slot, admit):
                 await self._function.call()
@@ -143,6 +188,7 @@ class _CoroutineTimerJob(AsyncTimerJob):
     def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
+        """Log an event that the timer reports. `cause` is an error whose traceback may help."""
         self._function.tell(level, event, text, cause, fields)
 
 
@@ -179,12 +225,12 @@ class Scheduler:
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
         self._functions = _checked(functions)
-        if names := [one.name for one in self._functions if one.known.is_coroutine_function]:
+        if names := [function.name for function in self._functions if function.known.is_coroutine_function]:
             raise ConfigError(
                 f"{names[0]} is a coroutine function: use AsyncScheduler, which takes both kinds"
             )
-        self._timer: JobTimer | None = None
-        self._pid = 0  # of the process in which it runs; a forked child has none of its threads
+        self._timer: JobTimer | None = None  # None until the first `start`
+        self._pid = 0  # the process in which it was started; a forked child has none of its threads
         self._stopped = OneShotEvent()
         self._awaited: JobTimer | None = None  # the timer whose work `__exit__` waits for
 
@@ -192,7 +238,7 @@ class Scheduler:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
         if self._pid == os.getpid() and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
-        self._timer = JobTimer([_PlainTimerJob(one, self._catch_up_s) for one in self._functions])
+        self._timer = JobTimer([_PlainTimerJob(function, self._catch_up_s) for function in self._functions])
         pid = os.getpid()
         self._stopped = OneShotEvent()
         self._pid = pid
@@ -200,7 +246,7 @@ class Scheduler:
 
     def run(self) -> None:
         """Start it, and block until `stop` or Ctrl-C. Running work finishes first."""
-        if self._timer is None and self._stopped.is_set():  # `stop` has overtaken this call
+        if self._timer is None and self._stopped.is_set():  # `stop` was called before this first start
             self._stopped = OneShotEvent()
             return
         with self:
@@ -229,7 +275,7 @@ class Scheduler:
         if timer is None or self._pid != os.getpid() or timer.stop(timeout_s):
             return True
         if timeout is not None:
-            timer.is_overdue = True
+            timer.is_overdue = True  # a later wait without a timeout then logs a warning
         return False
 
     def __enter__(self) -> Self:
@@ -260,6 +306,8 @@ class AsyncScheduler:
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
         self._functions = _checked(functions)
+        # The timer for coroutine functions, and the timer for plain functions if there are any. None until the first
+        # `start`.
         self._timers: tuple[AsyncJobTimer, JobTimer | None] | None = None
         self._stopped = tasks.OneShotEvent()
 
@@ -267,17 +315,17 @@ class AsyncScheduler:
         """Start it in the background. Does not wait for the store. Raises `ConfigError` if it is running."""
         if self._timers is not None and not self._stopped.is_set():
             raise ConfigError("this scheduler is already running")
-        own: list[AsyncTimerJob] = [
-            _CoroutineTimerJob(one, self._catch_up_s)
-            for one in self._functions
-            if one.known.is_coroutine_function
+        coroutine_jobs: list[AsyncTimerJob] = [
+            _CoroutineTimerJob(function, self._catch_up_s)
+            for function in self._functions
+            if function.known.is_coroutine_function
         ]
-        plain: list[TimerJob] = [
-            _PlainTimerJob(one, self._catch_up_s)
-            for one in self._functions
-            if not one.known.is_coroutine_function
+        plain_jobs: list[TimerJob] = [
+            _PlainTimerJob(function, self._catch_up_s)
+            for function in self._functions
+            if not function.known.is_coroutine_function
         ]
-        self._timers = AsyncJobTimer(own), JobTimer(plain) if plain else None
+        self._timers = AsyncJobTimer(coroutine_jobs), JobTimer(plain_jobs) if plain_jobs else None
         self._stopped = tasks.OneShotEvent()
         self._timers[0].start()
         if self._timers[1] is not None:
@@ -285,13 +333,14 @@ class AsyncScheduler:
 
     async def run(self) -> None:
         """Start it, and wait until `stop` or a cancellation. Running work finishes first."""
-        if self._timers is None and self._stopped.is_set():  # `stop` has overtaken this call
+        if self._timers is None and self._stopped.is_set():  # `stop` was called before this first start
             self._stopped = tasks.OneShotEvent()
             return
         async with self:
             await self._stopped.wait_until(None)
 
     def _begin_stop(self, timeout: object = None) -> None:
+        """Do the part of `stop` that does not wait: let the timers begin no more runs, and wake `run`."""
         self._stopped.set()
         for timer in self._timers or ():
             if timer is not None:
@@ -313,19 +362,19 @@ class AsyncScheduler:
         timeout_s = optional_seconds("timeout", timeout)
         if self._timers is None:
             return True
-        own, threads = self._timers
-        until = Deadline(timeout_s)
+        task_timer, thread_timer = self._timers
+        deadline = Deadline(timeout_s)
         try:
-            has_ended = await own.stop(timeout_s)
+            has_ended = await task_timer.stop(timeout_s)
         except asyncio.CancelledError:
-            own.cancel()
+            task_timer.cancel()
             raise
         if not has_ended:
-            own.cancel()
-            own.is_overdue = not await own.stop(_RECORD_S)
-        if threads is None or await run_in_thread(lambda: threads.stop(until.remaining())):
+            task_timer.cancel()
+            task_timer.is_overdue = not await task_timer.stop(_RECORD_S)
+        if thread_timer is None or await run_in_thread(lambda: thread_timer.stop(deadline.remaining())):
             return has_ended
-        threads.is_overdue = True
+        thread_timer.is_overdue = True
         return False
 
     async def __aenter__(self) -> Self:
