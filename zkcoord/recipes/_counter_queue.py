@@ -72,14 +72,14 @@ class UpdateQueue:
             with suppress(RuntimeError):  # another thread has changed the queue
                 return next(iter(self.updates), None)
 
-    def leave(self, call: PendingUpdate) -> None:
+    def leave(self, update: PendingUpdate) -> None:
         """Remove an update if it is in the queue, and wake the update that is then the first."""
-        self.updates.pop(call, None)
+        self.updates.pop(update, None)
         if first := self.first:
             first.wakeup.set()
 
     def build_batch(
-        self, call: PendingUpdate, write: str, version: int, value: Any
+        self, writer: PendingUpdate, write_id: str, version: int, value: Any
     ) -> tuple[dict[PendingUpdate, Any], Any]:
         """
         Add the waiting changes to a write, and record the write as unconfirmed in each update that it includes.
@@ -95,38 +95,40 @@ class UpdateQueue:
         Returns:
             The batch, which maps each included update to its result; and the value to write.
         """
-        call.unconfirmed_writes[write] = (version, value)
-        batch = {call: value}
-        for waiting in list(self.updates) if self.first is call else ():
+        writer.unconfirmed_writes[write_id] = (version, value)
+        batch = {writer: value}
+        for waiting in list(self.updates) if self.first is writer else ():
             if not waiting.can_board:
                 continue
             try:
                 new_value = waiting.change(value)
             except ZkCoordError:  # its caller gets the error when it makes the change itself
                 continue
-            waiting.unconfirmed_writes[write] = version, new_value
+            waiting.unconfirmed_writes[write_id] = version, new_value
             # Check again, and only now: a call that stops waiting clears this flag, and then reads
             # `unconfirmed_writes`. So either it sees this write, or this check sees that it has stopped.
             if waiting.is_batchable:
                 batch[waiting] = new_value
                 value = new_value
             else:
-                waiting.unconfirmed_writes.pop(write, None)
+                waiting.unconfirmed_writes.pop(write_id, None)
         return batch, value
 
-    def mark_applied(self, aboard: dict[PendingUpdate, Any]) -> None:
+    def mark_applied(self, batch: dict[PendingUpdate, Any]) -> None:
         """Give each update of an applied batch its result, remove it from the queue, and wake its caller."""
-        for update, result in aboard.items():
+        for update, result in batch.items():
             update.result = result
             self.updates.pop(update, None)
             update.wakeup.set()
 
-    def mark_refused(self, aboard: Iterable[PendingUpdate], write: str) -> None:
+    def mark_refused(self, batch: Iterable[PendingUpdate], write_id: str) -> None:
         """Remove a write that will never be applied from the unconfirmed writes of the updates in its batch."""
-        for update in aboard:
-            update.unconfirmed_writes.pop(write, None)
+        for update in batch:
+            update.unconfirmed_writes.pop(write_id, None)
 
-    def resolve_unconfirmed(self, reader: PendingUpdate, recent: set[str], version: int, room: float) -> None:
+    def resolve_unconfirmed(
+        self, reader: PendingUpdate, recent_ids: set[str], version: int, max_recent: float
+    ) -> None:
         """
         After a read of the znode, mark the unconfirmed writes of all updates as applied or refused, where possible.
 
@@ -141,9 +143,9 @@ class UpdateQueue:
         """
         for update in (reader, *self.updates):
             for write_id, (version_before, result) in update.unconfirmed_writes.copy().items():
-                if write_id in recent:
+                if write_id in recent_ids:
                     self.mark_applied({update: result})
-                elif 0 < version - version_before <= room:
+                elif 0 < version - version_before <= max_recent:
                     self.mark_refused([update], write_id)
 
 
