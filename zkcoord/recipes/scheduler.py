@@ -130,9 +130,8 @@ def _checked(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunc
     function_by_job: dict[tuple[str, object], _ScheduledFunction] = {}
     for function in map(_ScheduledFunction, functions):
         client = function.known.client
-        first = function_by_job.setdefault(
-            (function.path, client if isinstance(client, str) else id(client)), function
-        )
+        client_key = client if isinstance(client, str) else id(client)
+        first = function_by_job.setdefault((function.path, client_key), function)
         if first is not function:
             raise ConfigError(
                 f"{first.name} and {function.name} are both the job {function.path}, and only one would run:"
@@ -325,11 +324,13 @@ class AsyncScheduler:
             for function in self._functions
             if not function.known.is_coroutine_function
         ]
-        self._timers = AsyncJobTimer(coroutine_jobs), JobTimer(plain_jobs) if plain_jobs else None
+        task_timer = AsyncJobTimer(coroutine_jobs)
+        thread_timer = JobTimer(plain_jobs) if plain_jobs else None
+        self._timers = (task_timer, thread_timer)
         self._stopped = tasks.OneShotEvent()
-        self._timers[0].start()
-        if self._timers[1] is not None:
-            self._timers[1].start()
+        task_timer.start()
+        if thread_timer is not None:
+            thread_timer.start()
 
     async def run(self) -> None:
         """Start it, and wait until `stop` or a cancellation. Running work finishes first."""
