@@ -1,1 +1,1 @@
-"""The commands that fit into a file or two. Begin with the row of a command in `zkcoord.cli.app`."""
+"""The commands that fit into a file or two. To find a command's module, see the imports in `zkcoord.cli.index`."""

@@ -1,4 +1,10 @@
-"""`zkcoord break` and `revoke`: take a lock away from its holder, or ask for it."""
+"""
+`zkcoord break` takes a lock away from its holder, and `zkcoord revoke` requests that the holder release it.
+
+A *member* is a holder or waiter in a lock's queue. The operator names a holder by its fencing token. On Redis and SQL,
+a holder has a *lease*: the time for which the store keeps its lock without a renewal. `zkcoord top` also uses
+`holder_state_lines`.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -132,41 +138,53 @@ def revoke(
         coordinator = look.coordinator
         queue, holders = _holders(look, path, token)
         if then_break and not yes:
-            whom = ", ".join(described(holder, clock.utc()) for holder in holders)
-            _confirm(settings, look, queue, holders, f"Ask, and after {wait:g} s break, {whom}?")
+            holders_text = ", ".join(described(holder, clock.utc()) for holder in holders)
+            _confirm(settings, look, queue, holders, f"Ask, and after {wait:g} s break, {holders_text}?")
 
-        def act(on: Callable[..., bool], holder: Member, among: list[Member]) -> bool:
-            return on(coordinator, holder, settings.timeout, reason, is_last=holder is among[-1])
+        def act_on_holder(action: Callable[..., bool], holder: Member, all_targets: list[Member]) -> bool:
+            """Revoke or break one of `all_targets`; return False if that holder is already gone."""
+            return action(coordinator, holder, settings.timeout, reason, is_last=holder is all_targets[-1])
 
-        asked = [holder for holder in holders if act(operators.request_release, holder, holders)]
-        until = Deadline(wait)
-        left = [holder for holder in asked if not operators.wait_gone(coordinator, holder, until)]
-        is_over = wait and not then_break and left
-        if is_over:
+        requested_holders = [
+            holder for holder in holders if act_on_holder(operators.request_release, holder, holders)
+        ]
+        deadline = Deadline(wait)
+        remaining_holders = [
+            holder for holder in requested_holders if not operators.wait_gone(coordinator, holder, deadline)
+        ]
+        has_timed_out = wait and not then_break and remaining_holders
+        if has_timed_out:
             still_held = ZkCoordError()
             error = coordinator.error_for(still_held)
             if error is not still_held:  # without a connection, nobody knows who holds the lock
                 raise error
         outcomes = []
-        left_set = set(left)
+        remaining_set = set(remaining_holders)
         for holder in holders:
-            if holder not in left_set or (then_break and not act(operators.break_member, holder, left)):
+            if holder not in remaining_set or (
+                then_break and not act_on_holder(operators.break_member, holder, remaining_holders)
+            ):
                 outcomes.append((holder, "given back"))
             else:
                 outcomes.append((holder, "broken" if then_break else "still holds" if wait else "asked"))
         coordinator.notes.flush(settings.timeout)  # closing the connection waits only briefly for the history
     view = outcomes_view(outcomes, path, clock.utc())
-    if is_over:
-        view = replace(view, summary=_ignored(left, wait).with_reminder(settings.hosts_reminder))
+    if has_timed_out:
+        view = replace(view, summary=_ignored(remaining_holders, wait).with_reminder(settings.hosts_reminder))
     render.show(view, settings.output)
-    return exit_codes.WAIT_ENDED if is_over else exit_codes.OK
+    return exit_codes.WAIT_ENDED if has_timed_out else exit_codes.OK
 
 
 def _holders(look: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Member, ...], list[Member]]:
-    """Return the lock's queue and holders; with a token, only the one that has it. Exits if there is none."""
+    """
+    Return the lock's queue and its holders; with a token, only the holder that has this token.
+
+    Prints the reason and exits the command if there is no such holder, or if this kind of lock cannot be broken or
+    revoked.
+    """
     _, queue = look.lock_at(path)
     holders = [member for member in queue if member.holds]
-    found = [holder for holder in holders if token in (None, holder.token)]
+    matching_holders = [holder for holder in holders if token in (None, holder.token)]
     if reservations.is_reservation(queue):
         say(
             f"{path_text(path)} is a reservation, not a lock: {reservations.break_alternative_hint(queue, token)}"
@@ -175,14 +193,15 @@ def _holders(look: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Membe
         say(
             f"{path_text(path)} is held, but this kind of lock cannot be taken back; `zkcoord holders` shows the holder"
         )
-    elif found:
-        return queue, found
+    elif matching_holders:
+        return queue, matching_holders
     else:
         say(_not_found(path, token, holders))
     raise click.exceptions.Exit(exit_codes.FAILED)
 
 
 def _not_found(path: str, token: int | None, holders: list[Member]) -> str:
+    """Return the message for a lock that is free, or whose `holders` all have other tokens."""
     if not holders:
         return f"nobody holds {path_text(path)}; {next_command_hint(path)}"
     return f"no holder of {path_text(path)} has token {token}; now it is {described(holders[0], clock.utc())}"
@@ -191,15 +210,15 @@ def _not_found(path: str, token: int | None, holders: list[Member]) -> str:
 def _confirm(
     settings: CliSettings, look: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
 ) -> None:
-    """Show whether the holders are alive and who the next waiter is, then ask; exits the command on a no."""
+    """Show whether the holders are alive and who the next waiter is, then ask `question`. On a no, exit the command."""
     look.reset_deadline()
     look.load_connections()
-    waiter = next((one for one in look.connections.with_client_states(queue) if not one.holds), None)
-    how = partial(views.command_for, "revoke")
-    states = holder_state_lines(
-        look.connections.with_client_states(holders), waiter, how, settings.hosts_reminder
+    waiter = next((member for member in look.connections.with_client_states(queue) if not member.holds), None)
+    revoke_command_for = partial(views.command_for, "revoke")
+    state_lines = holder_state_lines(
+        look.connections.with_client_states(holders), waiter, revoke_command_for, settings.hosts_reminder
     )
-    for line in (*states, look.connections.hint()):
+    for line in (*state_lines, look.connections.hint()):
         if line:
             click.echo(line, err=True)
     if not confirm(question):
@@ -233,8 +252,11 @@ def holder_state_lines(
     """
     Yield lines that help an operator decide whether to break a lock.
 
-    The members need the states of their clients. `how` returns the command or key that asks a holder for the lock.
-    `reminder` is `CliSettings.hosts_reminder`, for a command.
+    Args:
+        holders: the holders, with the states of their clients filled in.
+        waiter: the next waiter, with the state of its client; None if nobody waits.
+        revoke_action_for: returns the command or keystroke with which the operator requests the lock from a holder.
+        reminder: text that precedes that command, such as ", with the same --hosts".
     """
     for holder in holders:
         client = holder.client or Client()
@@ -249,44 +271,49 @@ def holder_state_lines(
             yield f"its last note: {holder.note}"
         if holder.listens:
             yield f"it reacts to requests for the lock{reminder}: {how(holder)}"
-    state = (
+    waiter_state = (
         f", which is {waiter.client.state}" if waiter and waiter.client and is_unresponsive(waiter) else ""
     )
-    yield f"next waiter: {'nobody' if waiter is None else member_in_sentence(waiter)}{state}"
+    yield f"next waiter: {'nobody' if waiter is None else member_in_sentence(waiter)}{waiter_state}"
 
 
 def _lease_text(client: LeaseClient) -> str:
-    ends = f"its lease ends in {client.left_s or 0:.0f} s, unless it is renewed"
+    """Return the end of a sentence about a holder on Redis or SQL: when it last renewed, and when its lease ends."""
+    expiry_text = f"its lease ends in {client.left_s or 0:.0f} s, unless it is renewed"
     if client.silent_s is None:
-        return f"does not say how often it renews; {ends}"
-    return f"is {client.state}: it renewed {client.silent_s:.0f} s ago; {ends}"
+        return f"does not say how often it renews; {expiry_text}"
+    return f"is {client.state}: it renewed {client.silent_s:.0f} s ago; {expiry_text}"
 
 
 def _ignored(holders: list[Member], wait_s: float) -> Summary:
-    first = holders[0]
-    others = len(holders) - 1
+    """Return the text below the table when `holders` still have the lock `wait_s` seconds after a revoke."""
+    first_holder = holders[0]
+    other_count = len(holders) - 1
     sentences = [
-        f"Still held after {wait_s:g} s by {member_in_sentence(first)}{f', and {others} more' if others else ''}."
+        f"Still held after {wait_s:g} s by {member_in_sentence(first_holder)}"
+        f"{f', and {other_count} more' if other_count else ''}."
     ]
     sentences.append("A holder keeps its lock if it does not listen for requests, or is still busy.")
-    advice = (
+    hint = (
         f"stop that process, which may still be working, or take the lock away {views.UNLESS_IN_TRANSACTION}"
     )
-    return Summary(tuple(sentences), advice, views.command_for("break", first))
+    return Summary(tuple(sentences), hint, views.command_for("break", first_holder))
 
 
 def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: datetime) -> View:
     """Return a view with an outcome for each holder: ``broken``, ``asked``, ``given back`` or ``still holds``."""
 
-    def line(holder: Member, outcome: str) -> ViewRow:
+    def make_row(holder: Member, outcome: str) -> ViewRow:
         cells = views.member_cells(holder, now) | {"OUTCOME": outcome, "HOLDER": views.holder_text(holder)}
         data: dict[str, Json] = {
             "outcome": outcome,
             "path": holder.path,
             "holder": views.member_json(holder, now),
         }
-        shown = views.process_cells(holder, "HOLDER") | {"OUTCOME": outcome.replace("given back", "released")}
-        return ViewRow(cells, data, shown)
+        table_cells = views.process_cells(holder, "HOLDER") | {
+            "OUTCOME": outcome.replace("given back", "released")
+        }
+        return ViewRow(cells, data, table_cells)
 
     columns = (
         Column("OUTCOME", ColumnKind.WHOLE),
@@ -297,7 +324,10 @@ def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: dateti
         Column("AGE", ColumnKind.WHOLE, ColumnPriority.USEFUL),
         Column("THREAD", priority=ColumnPriority.DETAIL),
     )
-    plain = ("OUTCOME", "LOCK", "TOKEN", "HOLDER", "HOST", "PID", "THREAD/TASK", "AGE")
+    plain_columns = ("OUTCOME", "LOCK", "TOKEN", "HOLDER", "HOST", "PID", "THREAD/TASK", "AGE")
     return View(
-        f"holders of {path_text(path)}", columns, [line(*each) for each in outcomes], plain_columns=plain
+        f"holders of {path_text(path)}",
+        columns,
+        [make_row(*holder_and_outcome) for holder_and_outcome in outcomes],
+        plain_columns=plain_columns,
     )

@@ -1,8 +1,12 @@
 """
 `zkcoord dead`: lists, revives and discards the dead letters of a work queue.
 
-``--all`` means the ids that were dead when the command began, so an item that fails again is not revived twice. After
-a lost reply, a dead letter that another client has removed meanwhile counts as revived or discarded. Like any other
+A *dead letter* is an item that has failed too often. It is a znode below ``PATH/dead``, and an *entry* (`ItemName`) is
+the parsed name of that znode: the item's id, priority and number of attempts. To *revive* a dead letter is to put it
+back into the queue.
+
+``--all`` means the ids that were dead when the command began, so an item that fails again is not revived twice. After a
+lost reply, a dead letter that another client has removed meanwhile counts as revived or discarded. Like any other
 client, ``--revive`` and ``--discard`` convert a queue that is stored in version 1.
 """
 
@@ -31,12 +35,12 @@ from zkcoord.recipes._work_queue.dead import DeadLetters
 from zkcoord.recipes._work_queue.items import ItemName
 from zkcoord.recipes._work_queue.layout import QueueLayout
 
-#: So many dead letters are read or changed together. Each can have a megabyte.
+#: How many dead letters are read or changed together. Each can have a megabyte of data.
 _BATCH = 50
 
 
 def _flag(*names: str, help: str) -> OptionDecorator:
-    """Return a flag without an environment variable: a forgotten one must not delete anything."""
+    """Return a flag that has no environment variable, because a forgotten variable must not delete anything."""
     return click.option(*names, is_flag=True, allow_from_autoenv=False, help=help)
 
 
@@ -85,33 +89,37 @@ def dead(
     The exit code is 64 if PATH is no work queue or an ID is unknown. It is 1 if you answer no, or if another client
     has removed one of the dead letters first.
     """
-    changes = revive or discard
+    wants_change = revive or discard
     has_limit = click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE
-    for is_wrong, text in (
+    for is_wrong, message in (
         (not path.strip("/"), "name a work queue as PATH: `zkcoord queues` lists them"),
         (revive and discard, "--revive and --discard exclude each other"),
         (ids and is_all, "give either ids or --all"),
-        (changes and not (ids or is_all), "give the ids of dead letters after PATH, or --all"),
-        (has_limit and (changes or is_all), "use --limit without --all, --revive and --discard"),
+        (wants_change and not (ids or is_all), "give the ids of dead letters after PATH, or --all"),
+        (has_limit and (wants_change or is_all), "use --limit without --all, --revive and --discard"),
     ):
         if is_wrong:
-            raise click.UsageError(text)
+            raise click.UsageError(message)
     path = normalize(path)
     with open_zk_admin(settings) as look:
-        letters = _open(look, path)
-        entries = _chosen(letters.entries(look.deadline), ids, path)
-        if not (changes and entries):
+        dead_letters = _open(look, path)
+        entries = _chosen(dead_letters.entries(look.deadline), ids, path)
+        if not (wants_change and entries):
             _list(look, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
         look.before_output()
         question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
         if not (yes or confirm(question)):
             return exit_codes.FAILED
-        return _change(look, letters, path, {entry.id for entry in entries}, revives=revive)
+        return _change(look, dead_letters, path, {entry.id for entry in entries}, revives=revive)
 
 
 def _open(look: ZkAdmin, path: str) -> DeadLetters:
-    """Refuse a path that is no work queue: the recipe would create one there."""
+    """
+    Return the dead letters of the work queue at a path.
+
+    Raises `ConfigError` if the path is no work queue, since the recipe would create one there.
+    """
     node = znodes.get(path, client=look.coordinator, timeout=look.deadline)
     if node is None or not is_work_queue(node.data):
         raise ConfigError(f"there is no work queue at {path_text(path)}: `zkcoord queues` lists them")
@@ -121,80 +129,93 @@ def _open(look: ZkAdmin, path: str) -> DeadLetters:
 
 
 def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[ItemName]:
-    """Return the entries with these ids; without ids, all."""
-    wanted = set(ids)
-    if unknown := wanted - {entry.id for entry in entries}:
-        first = min(unknown)
-        named = repr(first) if re.fullmatch("[0-9a-f]{1,24}", first) else redact(first)  # which hides secrets
-        more = f", nor with {len(unknown) - 1} more of the ids" * (len(unknown) > 1)
-        raise ConfigError(f"{path_text(path)} has no dead letter with the id {named}{more}: nothing was done")
-    return [entry for entry in entries if entry.id in wanted] if ids else entries
+    """Return the entries with these ids, or all entries if `ids` is empty. An unknown id raises `ConfigError`."""
+    wanted_ids = set(ids)
+    if unknown_ids := wanted_ids - {entry.id for entry in entries}:
+        first_unknown = min(unknown_ids)
+        # An argument that does not look like an id may be a secret, which `redact` hides.
+        shown_id = (
+            repr(first_unknown) if re.fullmatch("[0-9a-f]{1,24}", first_unknown) else redact(first_unknown)
+        )
+        others_text = f", nor with {len(unknown_ids) - 1} more of the ids" * (len(unknown_ids) > 1)
+        raise ConfigError(
+            f"{path_text(path)} has no dead letter with the id {shown_id}{others_text}: nothing was done"
+        )
+    return [entry for entry in entries if entry.id in wanted_ids] if ids else entries
 
 
 def _batches(look: ZkAdmin, entries: list[ItemName]) -> Iterator[list[ItemName]]:
-    """Yield the entries in batches, and give each the whole of ``--timeout``."""
-    for first in range(0, len(entries), _BATCH):
+    """Yield the entries in batches. Each batch gets the whole of ``--timeout``."""
+    for start in range(0, len(entries), _BATCH):
         look.reset_deadline()
-        yield entries[first : first + _BATCH]
+        yield entries[start : start + _BATCH]
 
 
 def _with_data(look: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
-    """Yield the dead letters that are still there, with their data; None if these credentials may not read it."""
-    for some in _batches(look, entries):
-        by_path = {f"{path}/dead/{entry.name}": entry for entry in some}
-        for letter, answer in read_each(look.client, get_data, by_path):
+    """Yield each dead letter that still exists, with its data. The data is None if this client may not read it."""
+    for batch in _batches(look, entries):
+        entry_by_path = {f"{path}/dead/{entry.name}": entry for entry in batch}
+        for letter_path, reply in read_each(look.client, get_data, entry_by_path):
             try:
-                yield by_path[letter], reply_of(answer, look.deadline)[0]
+                yield entry_by_path[letter_path], reply_of(reply, look.deadline)[0]
             except NoNodeError:
                 continue
             except NoAuthError:
-                look.unreadable.append(letter)
-                yield by_path[letter], None
+                look.unreadable.append(letter_path)
+                yield entry_by_path[letter_path], None
 
 
 def _list(look: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
+    """Print the first `limit` dead letters, and on stderr how many more there are."""
     look.show(dead_view(_with_data(look, path, entries[:limit]), path))
     if len(entries) > limit:
         click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
 
 
-def _change(look: ZkAdmin, letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
-    """Revive or discard the dead letters with these ids, and so none that the user was not asked about."""
+def _change(look: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
+    """
+    Revive or discard the dead letters with these ids, print the outcome, and return the exit code.
+
+    The dead letters are listed again here. Only those in `ids` are changed, since the user has agreed to no others.
+    """
     look.reset_deadline()
-    entries = [entry for entry in letters.converted_entries(look.deadline) if entry.id in ids]
+    entries = [entry for entry in dead_letters.converted_entries(look.deadline) if entry.id in ids]
     outcome = "revived" if revives else "discarded"
-    done: list[str] = []
+    changed_ids: list[str] = []
     try:
-        for some in _batches(look, entries):
-            done += [entry.id for entry in letters.remove(some, look.deadline, revives=revives)]
+        for batch in _batches(look, entries):
+            changed_ids += [entry.id for entry in dead_letters.remove(batch, look.deadline, revives=revives)]
     except BaseException:
         say(
-            f"stopped after at least {len(done)} of {len(entries)} were {outcome}: `zkcoord dead` lists the rest"
+            f"stopped after at least {len(changed_ids)} of {len(entries)} were {outcome}: `zkcoord dead` lists the rest"
         )
         raise
     finally:
-        look.show(changes_view(done, outcome, path))  # only now, so that a closed pipe stops no change
-    if missed := len(entries) - len(done) + len(ids - {entry.id for entry in entries}):
-        say(f"not {outcome}: {_counted(missed)} that another client has removed or changed")
-    return exit_codes.FAILED if missed else exit_codes.OK
+        look.show(changes_view(changed_ids, outcome, path))  # only now, so that a closed pipe stops no change
+    if missed_count := len(entries) - len(changed_ids) + len(ids - {entry.id for entry in entries}):
+        say(f"not {outcome}: {_counted(missed_count)} that another client has removed or changed")
+    return exit_codes.FAILED if missed_count else exit_codes.OK
 
 
 def _counted(count: int) -> str:
+    """Return a text such as "1 dead letter" or "3 dead letters"."""
     return f"{count} dead letter{'s' * (count != 1)}"
 
 
 def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> View:
-    def line(entry: ItemName, data: bytes | None) -> views.ViewRow:
-        start = (data or b"")[: 4 * (MAX_TEXT_LENGTH + 1)]  # a character has up to four bytes
+    """Return the table of dead letters. Each comes with its data, which is None if it may not be read."""
+
+    def make_row(entry: ItemName, data: bytes | None) -> views.ViewRow:
+        data_start = (data or b"")[: 4 * (MAX_TEXT_LENGTH + 1)]  # a character has up to four bytes
         fields: dict[str, Json] = {
             "id": entry.id,
             "priority": entry.priority,
             "attempts": entry.earlier_attempts,
             "data_bytes": None if data is None else len(data),
-            "data": None if data is None else printable(start.decode("utf-8", "backslashreplace")),
+            "data": None if data is None else printable(data_start.decode("utf-8", "backslashreplace")),
         }
         return views.ViewRow(
-            dict(zip((one.heading for one in columns), fields.values(), strict=True)), fields
+            dict(zip((column.heading for column in columns), fields.values(), strict=True)), fields
         )
 
     columns = (
@@ -207,15 +228,19 @@ def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> Vi
     return View(
         title=f"dead letters of {path_text(path)}",
         columns=columns,
-        rows=(line(*each) for each in letters),
+        rows=(make_row(*entry_and_data) for entry_and_data in letters),
         empty_text=f"no dead letters in {path_text(path)}",
     )
 
 
 def changes_view(ids: Iterable[str], outcome: str, path: str) -> View:
+    """Return the table of the ids that were changed. `outcome` is "revived" or "discarded"."""
     return View(
         title=f"dead letters of {path_text(path)}",
         columns=(Column("OUTCOME"), Column("ID", ColumnKind.WHOLE)),
-        rows=(views.ViewRow({"OUTCOME": outcome, "ID": one}, {"outcome": outcome, "id": one}) for one in ids),
+        rows=(
+            views.ViewRow({"OUTCOME": outcome, "ID": item_id}, {"outcome": outcome, "id": item_id})
+            for item_id in ids
+        ),
         empty_text=f"no dead letter is known to be {outcome}",
     )

@@ -1,8 +1,13 @@
 """
-Finds sessions with so many ephemeral znodes that their end could stop the servers; see `session.budget`.
+The check of `zkcoord doctor` for sessions with so many ephemeral znodes that their end could stop the servers.
 
-The sample configurations omit ``dump``, which shows the paths of all ephemeral znodes to any client. Without it, the
-size is estimated from the znodes under ROOT, and leaves out the claims of work queues.
+ZooKeeper logs the end of a session as one record with the paths of all its ephemeral znodes, and no server can read a
+record of more than twice ``jute.maxbuffer``. A session's *size* is the number of bytes that its paths take in that
+record. The library limits its own sessions in `session.budget`.
+
+The servers' command ``dump`` gives the exact sizes. The sample configurations do not allow it, and it shows the paths
+of all ephemeral znodes to any client. Without it, the size is estimated from the znodes under ROOT, and leaves out the
+claims of work queues.
 """
 
 import re
@@ -19,48 +24,60 @@ from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.admin import ZkAdmin
 from zkcoord.cli.common.views import session_text
 
-#: Less than the default of ``max_ephemeral_bytes``, so that the warning comes before acquires are refused.
+#: The size at which a session gets a warning. It is less than the default of ``max_ephemeral_bytes``, so that the
+#: warning comes before acquires are refused.
 _NEAR_BYTES = 1_500_000
 
 #: One znode is read for this many bytes of paths. A prime, so that a regular tree does not bias the sample.
 _STEP_BYTES = 2003
 
+#: One session in the reply to ``dump``: its id, and then a line for each path, which begins with a tab.
 _SESSION = re.compile(r"^0x([0-9a-f]+):\r?\n((?:\t.*\n)*)", re.MULTILINE)
 
 
 def sizes_in_dump(text: str) -> dict[int, int] | None:
-    """Return each session's bytes from the answer to ``dump``; None if the answer is incomplete."""
-    groups, is_whole, _ = text.partition("Sessions with Ephemerals")[2].partition("\nConnections dump:")
-    if not is_whole:
+    """Return the size of each session, by id, from the reply to ``dump``; None if the reply is incomplete."""
+    sessions_text, end_marker, _ = text.partition("Sessions with Ephemerals")[2].partition(
+        "\nConnections dump:"
+    )
+    if not end_marker:
         return None
     return {
         int(session, 16): size_of(re.findall(r"\t([^\r\n]*)", paths))
-        for session, paths in _SESSION.findall(groups + "\n")
+        for session, paths in _SESSION.findall(sessions_text + "\n")
     }
 
 
 class SessionSizeEstimator:
-    """Estimates each session's bytes from a walk through the tree, for servers that do not allow ``dump``."""
+    """
+    Estimates each session's size from a walk through the tree, for servers that do not allow ``dump``.
+
+    Only a znode's stat names its session, so a sample is read: one znode for each `_STEP_BYTES` of paths. All of those
+    bytes are attributed to the session that owns the sampled znode.
+    """
 
     def __init__(self, look: ZkAdmin, root: str) -> None:
         self._look = look
+        # Whether the walk may miss ephemeral znodes: those outside the root or chroot, and the claims of work queues.
         self._is_partial = root != "/" or bool(look.client.chroot)
-        self._total = 0
-        self._stands_for: dict[str, int] = {}  # bytes, by the paths to read
+        self._total = 0  # the bytes of all paths so far
+        self._stands_for: dict[str, int] = {}  # for each sampled path, the bytes that it represents
 
     def add(self, batch: Mapping[str, list[str]]) -> None:
-        """Note the children of some znodes."""
+        """
+        Count the paths in a batch of the walk, which has the names of the children by path, and extend the sample.
+        """
         for directory, names in batch.items():
             self._is_partial = self._is_partial or may_have_items(names)
             for name in names:
                 path = join(directory, name)
-                before = self._total
+                previous_total = self._total
                 self._total += size_of([full_path(self._look.client, path)])
-                if steps := self._total // _STEP_BYTES - before // _STEP_BYTES:
-                    self._stands_for[path] = steps * _STEP_BYTES
+                if steps_crossed := self._total // _STEP_BYTES - previous_total // _STEP_BYTES:
+                    self._stands_for[path] = steps_crossed * _STEP_BYTES
 
     def findings(self) -> Iterator[Finding]:
-        """Warn of large sessions. If there is none, say so if the walk may have missed one."""
+        """Yield a warning for each large session. If there is none but the walk may have missed one, yield a note."""
         warnings = list(check_sessions(self._sizes()))
         yield from warnings
         if self._is_partial and not warnings:
@@ -72,7 +89,7 @@ class SessionSizeEstimator:
             )
 
     def _sizes(self) -> dict[int, int]:
-        """Return the bytes by session. Reads nothing if all paths together are harmless."""
+        """Return the estimated sizes by session id; empty, without any request, if all paths together are harmless."""
         sizes: Counter[int] = Counter()
         if self._total >= _NEAR_BYTES:
             for path, stat in read_stats(self._look.client, self._stands_for, self._look.deadline).items():
@@ -82,7 +99,11 @@ class SessionSizeEstimator:
 
 
 def check_sessions(sizes: Mapping[int, int]) -> Iterator[Finding]:
-    """Warn of large sessions. None is a fault, since the servers do not tell their ``jute.maxbuffer``."""
+    """
+    Yield a warning for each large session. `sizes` has the bytes by session id.
+
+    A large session is never a fault, since the servers do not report their ``jute.maxbuffer``.
+    """
     for session, size in sorted(sizes.items()):
         if size >= _NEAR_BYTES:
             yield Finding(

@@ -1,4 +1,10 @@
-"""Finds the directories of released locks that pile up, because ZooKeeper removes them too slowly or never."""
+"""
+The check of `zkcoord doctor` for the directories of released locks, which pile up if ZooKeeper removes them too slowly
+or never.
+
+A lock's *directory* is the znode at its path, which has a child for each holder and waiter. ZooKeeper removes an empty
+directory only if it was created as a *container* znode.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -10,48 +16,58 @@ from zkcoord._stores.zookeeper.monitoring.requests import read_stats
 from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.admin import ZkAdmin
 
-#: The default of ``znode.container.maxPerMinute``. The leader looks for empty containers once a minute, so this many
-#: can wait even while it keeps up.
+#: The default of ``znode.container.maxPerMinute``. The leader searches for empty containers once a minute, so this many
+#: can exist even while it keeps up.
 _REMOVED_A_MINUTE = 10_000
 
 #: Fewer unused directories are not worth a finding.
 _NOTED = 1_000
 
-#: One of so many znodes without children is read. A prime, so that a regular tree does not bias the sample.
+#: Of this many znodes without children, one is read. A prime, so that a regular tree does not bias the sample.
 _STEP = 17
 
-#: Parts of the tree that the finding names at most.
+#: The maximum number of subtrees that the finding names.
 _NAMED = 3
 
 
 class UnusedDirectoryCounter:
-    """Estimates the unused directories from a walk through the tree: they have had children, and have no data."""
+    """
+    Estimates the number of unused directories from a walk through the tree.
+
+    A znode counts as an unused directory if it once had children, has none now, and has no data. The counts are kept by
+    *subtree*, which is the root or one of its children.
+    """
 
     def __init__(self, look: ZkAdmin, root: str) -> None:
         self._look = look
-        self._depth = len(root.rstrip("/").split("/"))
-        self._leaves = 0
-        self._counts: Counter[str] = Counter()  # by the segment below the root
-        self._places: dict[str, str] = {}  # the deepest directory that has all of them
+        self._depth = len(root.rstrip("/").split("/"))  # the number of segments in the root's path
+        self._leaves = 0  # the number of znodes without children so far
+        self._counts: Counter[str] = Counter()  # the estimated unused directories, by subtree
+        # By subtree: the deepest znode that is above all unused directories that were sampled there.
+        self._places: dict[str, str] = {}
 
     def add(self, batch: Mapping[str, list[str]]) -> None:
-        """Note the children of some znodes."""
+        """Read and count a sample of a batch of the walk, which has the names of the children by path."""
         leaves = [path for path, names in batch.items() if not names and path != "/"]
+        # The offset continues the stride of the previous batches.
         sample = leaves[-self._leaves % _STEP :: _STEP]
         self._leaves += len(leaves)
         for path, stat in read_stats(self._look.client, sample, self._look.deadline).items():
+            # Cversion counts changes of children.
             if stat.cversion and not (stat.numChildren or stat.dataLength):
                 directory = parent(path)
-                part = "/".join(directory.split("/")[: self._depth + 1])
-                self._counts[part] += _STEP
-                self._places[part] = commonpath([directory, self._places.get(part, directory)])
+                subtree = "/".join(directory.split("/")[: self._depth + 1])
+                self._counts[subtree] += _STEP
+                self._places[subtree] = commonpath([directory, self._places.get(subtree, directory)])
 
     def findings(self) -> Iterator[Finding]:
-        """Report what was counted so far, if that is many."""
+        """Yield a finding if many unused directories were counted so far."""
         count = self._counts.total()
         if count < _NOTED:
             return
-        places = [printable(self._places[part], 1000) for part, _ in self._counts.most_common(_NAMED)]
+        locations = [
+            printable(self._places[subtree], 1000) for subtree, _ in self._counts.most_common(_NAMED)
+        ]
         yield Finding(
             "warning" if count > _REMOVED_A_MINUTE else "note",
             "unused paths",
@@ -59,5 +75,5 @@ class UnusedDirectoryCounter:
             f" removes at most {_REMOVED_A_MINUTE / 60:.0f} a second. If their number keeps growing, raise"
             " -Dznode.container.maxPerMinute on all servers, or let keys share paths with stripe(). Those of"
             " kazoo's own locks are never removed: see zkcoord gc",
-            ", ".join(places) + ", …" * (len(self._counts) > _NAMED),
+            ", ".join(locations) + ", …" * (len(self._counts) > _NAMED),
         )

@@ -13,12 +13,17 @@ from zkcoord.cli.commands.doctor_rules import Finding
 from zkcoord.cli.common.admin import ZkAdmin
 from zkcoord.cli.common.views import path_text
 
-#: A lock's znode has at least so much data. Quotas can count bytes.
+#: The minimum size of the data in the znode of a holder or waiter. The trial has that size, since quotas can count
+#: bytes.
 _MEMBER_BYTES = 200
 
 
 def check_writes(look: ZkAdmin, root: str) -> Iterator[Finding]:
-    """Report why no znode can be created in `root`, or in its closest ancestor that exists."""
+    """
+    Yield a finding if no znode can be created in `root`, or if that cannot be checked.
+
+    If `root` does not exist, its closest ancestor that exists is checked instead.
+    """
     path = root
     refusal = _try_create(look, path)
     while isinstance(refusal, NoNodeError) and path != "/":
@@ -38,18 +43,28 @@ def check_writes(look: ZkAdmin, root: str) -> Iterator[Finding]:
 
 
 def _is_closed(look: ZkAdmin, path: str, root: str) -> bool:
-    """Whether no client at all can lock in `root`. A monitor may have fewer permissions than the application."""
-    answer = reply_if_readable(look.client.get_acls_async(path), look.deadline)
-    if answer is None:
+    """
+    Return whether no client at all can create a lock in `root`; False if the ACL cannot be read.
+
+    `path` is `root`, or its closest ancestor that exists. That this client was refused there proves little, since a
+    monitor may have fewer permissions than the application.
+    """
+    reply = reply_if_readable(look.client.get_acls_async(path), look.deadline)
+    if reply is None:
         return False
-    acls, stat = answer
-    built_in = int(path == "/" and not look.client.chroot)  # /zookeeper
-    has_children = path == root and stat.numChildren > built_in  # each has its own ACL
+    acls, stat = reply
+    built_in_children = int(path == "/" and not look.client.chroot)  # the znode /zookeeper
+    # Each child has its own ACL, which may allow locks.
+    has_children = path == root and stat.numChildren > built_in_children
     return not has_children and not any(acl.perms & Permissions.CREATE for acl in acls)
 
 
 def _try_create(look: ZkAdmin, directory: str) -> object:
-    """Return the error for a new child of `directory`; `RolledBackError` if the server would have created it."""
+    """
+    Try to create a child of `directory`, in a transaction whose second operation always fails.
+
+    Return the error of the create. It is `RolledBackError` if the server would have created the child.
+    """
     child = f"{directory.rstrip('/')}/zkcoord-doctor-{uuid.uuid4()}"
     transaction = look.client.transaction()
     transaction.create(child, bytes(_MEMBER_BYTES), ephemeral=True)

@@ -1,4 +1,10 @@
-"""The part of `zkcoord forget` for a partitioner: delete its number of shards."""
+"""
+The part of `zkcoord forget` for a partitioner: deletes the record with its number of shards.
+
+A *partitioner* divides work into a fixed number of *shards*, and gives each shard to one of its *members*, which are
+processes. The number is stored at the partitioner's path. Below that path are the lock ``members``, and a lock
+``shard-…`` for each shard.
+"""
 
 from collections.abc import Callable
 
@@ -16,36 +22,43 @@ from zkcoord.znodes import Record
 
 def forget_shards(look: BaseAdmin, found: ShardOwnership, may: Callable[[str], bool]) -> int:
     """
-    Delete the record unless a member runs, and return the exit code. `may` gets the question for the operator.
+    Delete a partitioner's record unless a member is running, and return the exit code.
 
-    No lock is touched on Redis and SQL, and ZooKeeper's tokens are those of the whole server, so tokens keep growing.
+    `confirm` is called with the question for the operator, and returns whether to continue.
+
+    Fencing tokens keep growing afterwards: on Redis and SQL no lock is touched, and ZooKeeper's tokens are those of the
+    whole server.
     """
     path = found.path
-    shown = path_text(found.path)
+    shown_path = path_text(found.path)
     store = store_for(look.store, job_lock_path(found.path))
     locks = {f"{path}/members", *shard_paths(path, found.shards)}
     if not look.locks_in_use(locks):
-        if not may(f"Forget that {shown} has {found.shards} shards?"):
+        if not may(f"Forget that {shown_path} has {found.shards} shards?"):
             return exit_codes.FAILED
         look.reset_deadline()
-    if look.locks_in_use(locks):  # again: the question may have taken long
+    if look.locks_in_use(locks):  # check again: the operator may have taken long to answer
         say(
-            f"nothing was done: {shown} has members: stop them first; a killed one counts until it has expired"
+            f"nothing was done: {shown_path} has members: stop them first; a killed one counts until it has expired"
         )
         return exit_codes.FAILED
-    below = {f"{path}/{name}" for name in store.children(path, look.deadline)}
-    if others := sorted(one for one in below - locks if not one.startswith(f"{path}/shard-")):
-        say(f"nothing was done: {path_text(others[0])} does not belong to the partitioner: remove it first")
+    child_paths = {f"{path}/{name}" for name in store.children(path, look.deadline)}
+    if foreign_paths := sorted(
+        child_path for child_path in child_paths - locks if not child_path.startswith(f"{path}/shard-")
+    ):
+        say(
+            f"nothing was done: {path_text(foreign_paths[0])} does not belong to the partitioner: remove it first"
+        )
         return exit_codes.FAILED
-    for one in (*below, path):
+    for path_to_delete in (*child_paths, path):
         look.reset_deadline()
-        store.delete(one, None, look.deadline)  # a znode stays if it has children
+        store.delete(path_to_delete, None, look.deadline)  # a znode stays if it has children
     if look.locks_in_use(locks):  # a new member may have checked the number just before the delete
         store.ensure_record(
             Record(path, "partitioner", shards=int), PARTITIONER_CHILDREN, look.deadline, shards=found.shards
         )
-    if any(one.shards == found.shards for one in read_shard_ownerships(look, [path])):
-        say(f"not forgotten: {shown} is in use: stop its members first")
+    if any(ownership.shards == found.shards for ownership in read_shard_ownerships(look, [path])):
+        say(f"not forgotten: {shown_path} is in use: stop its members first")
         return exit_codes.FAILED
-    click.echo(f"{shown}: forgotten")
+    click.echo(f"{shown_path}: forgotten")
     return exit_codes.OK

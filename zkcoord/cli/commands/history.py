@@ -1,4 +1,11 @@
-"""`zkcoord history`: shows locks that were broken, revoked or lost. It changes nothing."""
+"""
+`zkcoord history`: shows locks that were broken, revoked or lost. It changes nothing.
+
+Each *event* is a JSON object in a znode below ``history`` in zkcoord's state directory (``ZKCOORD_STATE``). It
+describes up to three processes, each with fields such as ``host``, ``pid``, ``user`` and ``label``: the lock's
+``holder``, the process that caused the event (``by``), and the *successor* that got the lock next (``taken_over_by``).
+Any field may be missing or have another type.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import TypeGuard
@@ -66,13 +73,19 @@ def history_view(events: Iterable[ViewRow], root: str) -> View:
 
 
 def is_below(path: object, root: str) -> TypeGuard[str]:
+    """Return whether `path`, which can be any value from an event, is a string that names `root` or a path below it."""
     return isinstance(path, str) and f"{path}/".startswith(f"{root.rstrip('/')}/")
 
 
 def read_events(
     client: KazooClient, root: str, deadline: Deadline, unreadable: list[str]
 ) -> Iterator[ViewRow]:
-    """Yield the events of locks under a path, newest first. `unreadable` gets the paths that may not be read."""
+    """
+    Yield a row for each event of the locks under `root`, newest first.
+
+    The paths of events that this client may not read are appended to `unreadable`. If it may not even list the events,
+    `ConfigError` is raised.
+    """
     directory = f"{state_path()}/history"
     client.sync_async(directory)
     try:
@@ -82,9 +95,9 @@ def read_events(
     except NoAuthError as error:
         raise ConfigError(f"these credentials may not read {directory}: add --auth") from error
     paths = [f"{directory}/{name}" for name in sorted(names, reverse=True)]
-    for name, answer in read_each(client, get_data, paths):
+    for name, reply in read_each(client, get_data, paths):
         try:
-            data, _ = reply_of(answer, deadline)
+            data, _ = reply_of(reply, deadline)
         except NoNodeError:  # the oldest events are deleted when new ones arrive
             continue
         except NoAuthError:
@@ -97,16 +110,18 @@ def read_events(
 
 
 def entry_of(path: str, fields: dict[str, object]) -> ViewRow:
-    at = time_of(fields.get("at"))
+    """Return the row for an event of the lock at `path`. `fields` is the event's JSON object."""
+    event_time = time_of(fields.get("at"))
     token = fields.get("token")
-    holder, by, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
+    holder, initiator, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
     is_same_process = bool(holder.get("pid")) and _process(successor) == _process(holder)
-    # An event is written some time after the loss. The holder may be back by then, after others have had the lock.
-    # One that has died is not: a restarted container only has the same host name and pid.
+    # An event is written some time after the loss. The holder may have the lock again by then, after others have had
+    # it, so it is not shown as its own successor. A holder that has died cannot be back: a restarted container only has
+    # the same host name and pid.
     if is_same_process and _who(successor) == _who(holder) and fields.get("what") != "died":
         successor = {}
-    known: dict[str, Json] = {
-        "at": views.iso_time(at),
+    data: dict[str, Json] = {
+        "at": views.iso_time(event_time),
         "what": text_of(fields.get("what")),
         "path": path,
         "holder": _who(fields.get("holder")),
@@ -115,35 +130,43 @@ def entry_of(path: str, fields: dict[str, object]) -> ViewRow:
         "taken_over_by": _who(successor),
         "token": token if isinstance(token, int) else None,
     }
-    cells = {name.replace("_", " ").upper(): value for name, value in known.items()}
-    cells |= {"WHEN": views.since_text(at), "LOCK": path_text(path)}
+    cells = {name.replace("_", " ").upper(): value for name, value in data.items()}
+    cells |= {"WHEN": views.since_text(event_time), "LOCK": path_text(path)}
     # Within one process, only the label tells a successor from the holder.
-    next_label = text_of(successor.get("label")) if is_same_process else None
-    shown = {
-        "WHAT": "revoke" if known["what"] == "asked back" else known["what"],
+    successor_label = text_of(successor.get("label")) if is_same_process else None
+    table_cells = {
+        "WHAT": "revoke" if data["what"] == "asked back" else data["what"],
         "HOLDER": _process(holder),
         "LABEL": text_of(holder.get("label")) if holder.get("host") else None,
-        "USER": text_of(by.get("user")) if by.get("host") else None,
-        "BY": None if _process(by) == _process(holder) else _process(by),  # a holder reports its own loss
-        "TAKEN OVER BY": next_label or _process(successor),
+        "USER": text_of(initiator.get("user")) if initiator.get("host") else None,
+        "BY": None
+        if _process(initiator) == _process(holder)
+        else _process(initiator),  # a holder reports its own loss
+        "TAKEN OVER BY": successor_label or _process(successor),
     }
-    return ViewRow(cells, known, shown, views.short_times(cells, "WHEN"))
+    return ViewRow(cells, data, table_cells, views.short_times(cells, "WHEN"))
 
 
 def _described(value: object) -> dict[str, object]:
+    """Return an event's description of a process; empty if the value is not a JSON object."""
     return value if isinstance(value, dict) else {}
 
 
-def _process(who: dict[str, object]) -> ProcessCell | str | None:
-    host = text_of(who.get("host"))
-    pid = who.get("pid")
-    return ProcessCell(host, pid if isinstance(pid, int) else None) if host else _who(who)
+def _process(process_fields: dict[str, object]) -> ProcessCell | str | None:
+    """Return the table cell for a process: its host and pid, or without a host any text that describes it, or None."""
+    host = text_of(process_fields.get("host"))
+    pid = process_fields.get("pid")
+    return ProcessCell(host, pid if isinstance(pid, int) else None) if host else _who(process_fields)
 
 
-def _who(value: object) -> str | None:
-    """Return a process's label or user, host and pid."""
-    if not isinstance(value, dict):
+def _who(process_fields: object) -> str | None:
+    """
+    Return a text such as "LABEL on HOST:PID" for a process, with the user if it has no label; None if nothing is known.
+    """
+    if not isinstance(process_fields, dict):
         return None
-    name = text_of(value.get("label")) or text_of(value.get("user"))
-    place = ":".join(printable(str(value[key])) for key in ("host", "pid") if value.get(key))
-    return " on ".join(part for part in (name, place) if part) or None
+    name = text_of(process_fields.get("label")) or text_of(process_fields.get("user"))
+    host_and_pid = ":".join(
+        printable(str(process_fields[key])) for key in ("host", "pid") if process_fields.get(key)
+    )
+    return " on ".join(part for part in (name, host_and_pid) if part) or None

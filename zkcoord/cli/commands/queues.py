@@ -1,4 +1,11 @@
-"""`zkcoord queues`: counts the items of work queues, without listing them. It changes nothing."""
+"""
+`zkcoord queues`: counts the items of work queues, without listing them. It changes nothing.
+
+A work queue's znode has three directories. ``items`` has a subdirectory with the items of each priority, ``claims`` has
+a znode for each item that a consumer is working on, and ``dead`` has the *dead letters*, the items that have failed too
+often. That is version 2 of the format. In version 1, the items are directly in ``items``, and some may remain there
+unconverted.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
@@ -47,7 +54,8 @@ def queues(settings: CliSettings, root: str) -> None:
         )
         candidates = ([path for path, names in batch.items() if may_have_items(names)] for batch in batches)
         look.show(
-            queues_view((one for some in candidates for one in read_queue_counts(look, some)), root), root
+            queues_view((counts for paths in candidates for counts in read_queue_counts(look, paths)), root),
+            root,
         )
 
 
@@ -56,13 +64,13 @@ class WorkQueueCounts:
     """The counts of one work queue; None = unknown. The names are the keys of the JSON output."""
 
     path: str
-    items: int | None = None  # as `WorkQueue.size`
+    items: int | None = None  # free, delayed and claimed items together
     claimed: int | None = None
     dead: int | None = None
 
 
 def read_queue_counts(look: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueueCounts]:
-    """Yield the counts for those of the paths that are work queues, in three round trips."""
+    """Yield the counts for each of `paths` that is a work queue. This takes three round trips."""
     versions = {
         path: (json_object(data) or {}).get("v")
         for path, (data, _) in read_nodes(look.client, paths, look.deadline).items()
@@ -72,31 +80,54 @@ def read_queue_counts(look: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueue
     listings = read_each(
         look.client, list_children, [f"{path}/items" for path in versions if versions[path] == 2]
     )
-    names = {items: reply_if_readable(answer, look.deadline) or [] for items, answer in listings}
-    priorities = {items: [f"{items}/{one}" for one in names[items] if not parse_old(one)] for items in names}
+    child_names = {
+        items_path: reply_if_readable(reply, look.deadline) or [] for items_path, reply in listings
+    }
+    priority_paths = {
+        items_path: [f"{items_path}/{name}" for name in child_names[items_path] if not parse_old(name)]
+        for items_path in child_names
+    }
     directories = [f"{path}/{name}" for path in versions for name in sorted(ITEM_DIRECTORIES)]
-    counts = _count_children(look, [*directories, *(one for own in priorities.values() for one in own)])
+    counts = _count_children(
+        look,
+        [
+            *directories,
+            *(
+                priority_path
+                for paths_of_queue in priority_paths.values()
+                for priority_path in paths_of_queue
+            ),
+        ],
+    )
     for path, version in versions.items():
-        items = f"{path}/items"
-        claims = f"{path}/claims"
-        dead = f"{path}/dead"
+        items_path = f"{path}/items"
+        claims_path = f"{path}/claims"
+        dead_path = f"{path}/dead"
         if version == 1:
-            yield WorkQueueCounts(path, counts.get(items), None, counts.get(dead))
+            yield WorkQueueCounts(path, counts.get(items_path), None, counts.get(dead_path))
         elif version == 2:
-            is_known = counts.keys() >= {items, *priorities[items]}
-            unconverted = len(names[items]) - len(priorities[items])
-            size = unconverted + sum(counts[one] for one in priorities[items]) if is_known else None
-            yield WorkQueueCounts(path, size, counts.get(claims), counts.get(dead))
+            is_known = counts.keys() >= {items_path, *priority_paths[items_path]}
+            unconverted_count = len(child_names[items_path]) - len(priority_paths[items_path])
+            size = (
+                unconverted_count + sum(counts[priority_path] for priority_path in priority_paths[items_path])
+                if is_known
+                else None
+            )
+            yield WorkQueueCounts(path, size, counts.get(claims_path), counts.get(dead_path))
         else:
             yield WorkQueueCounts(path)
 
 
 def _count_children(look: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
-    """Return the numbers of children by path, without the znodes that these credentials may not read."""
+    """
+    Return the number of children of each znode, by path.
+
+    A missing znode has 0. A znode that this client may not read is left out, and recorded as unreadable.
+    """
     counts = {}
-    for path, answer in read_each(look.client, get_data, paths, are_small=True):
+    for path, reply in read_each(look.client, get_data, paths, are_small=True):
         try:
-            counts[path] = reply_of(answer, look.deadline)[1].numChildren
+            counts[path] = reply_of(reply, look.deadline)[1].numChildren
         except NoNodeError:
             counts[path] = 0
         except NoAuthError:
@@ -105,9 +136,14 @@ def _count_children(look: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
 
 
 def queues_view(backlogs: Iterable[WorkQueueCounts], root: str) -> View:
-    def line(one: WorkQueueCounts) -> ViewRow:
-        cells = {"QUEUE": path_text(one.path), "ITEMS": one.items, "CLAIMED": one.claimed, "DEAD": one.dead}
-        return ViewRow(cells, asdict(one))
+    def make_row(counts: WorkQueueCounts) -> ViewRow:
+        cells = {
+            "QUEUE": path_text(counts.path),
+            "ITEMS": counts.items,
+            "CLAIMED": counts.claimed,
+            "DEAD": counts.dead,
+        }
+        return ViewRow(cells, asdict(counts))
 
     return View(
         title=f"work queues under {path_text(root)}",
@@ -117,6 +153,6 @@ def queues_view(backlogs: Iterable[WorkQueueCounts], root: str) -> View:
             Column("CLAIMED"),
             Column("DEAD", ColumnKind.WHOLE),
         ),
-        rows=map(line, backlogs),
+        rows=map(make_row, backlogs),
         empty_text=f"no work queues under {path_text(root)}",
     )

@@ -1,4 +1,10 @@
-"""`zkcoord sessions`: shows the connected clients and their locks. It changes nothing."""
+"""
+`zkcoord sessions`: shows ZooKeeper's connected clients and their locks. It changes nothing.
+
+Two sources are joined by session id: the connections that the servers list, and the *members*, which are the znodes of
+holders and waiters in the queues of locks. A member's token is the id of the transaction that created it, so a smaller
+token means an older member.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -40,26 +46,28 @@ def sessions(settings: CliSettings, root: str, holding: bool, waiting: bool) -> 
     require_zookeeper(settings)
     check_hosts(settings.hosts)
     with open_zk_admin(settings) as look:
-        found = iter_queues(look.client, root, look.deadline, look.unreadable)
-        members = [member for queue, _limit in found for member in queue]
+        queues = iter_queues(look.client, root, look.deadline, look.unreadable)
+        members = [member for queue, _limit in queues for member in queue]
         # Only after reading the members, so that a client that has just connected is not shown as gone.
         look.load_connections()
-        shown = [
+        shown_sessions = [
             session
             for session in gather(members, look.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
-        view = with_filter_hint(sessions_view(shown, root, clock.utc()))
+        view = with_filter_hint(sessions_view(shown_sessions, root, clock.utc()))
         if look.show(view, root) and not members and look.is_missing(root):
             click.echo(f"{path_text(root)} does not exist", err=True)
 
 
 @dataclass(frozen=True, slots=True)
 class SessionInfo:
+    """What the command shows about one session."""
+
     number: int  # its id, signed; 0 for persistent znodes, which no session owns
-    members: tuple[Member, ...]  # in queues; holders first, then waiters, each oldest first
-    client: Client
-    server: str | None = None  # that it is connected to
+    members: tuple[Member, ...]  # holders first, then waiters, each oldest first
+    client: Client  # whether its client is connected, and for how long it has been silent
+    server: str | None = None  # the server that lists its connection, if any does
     connection: ClientConnection | None = None
 
     @property
@@ -72,24 +80,33 @@ class SessionInfo:
 
 
 def gather(members: Iterable[Member], connections: ClientConnections) -> list[SessionInfo]:
-    """Return all sessions: first those with members in queues, oldest first, then the others by id."""
-    owned: dict[int, list[Member]] = {}
+    """
+    Return each session that owns one of the members or has a connection.
+
+    Sessions with members come first, by their oldest member. The others follow by id.
+    """
+    members_by_session: dict[int, list[Member]] = {}
     for member in members:
-        owned.setdefault(member.session, []).append(member)
-    found = []
-    for number in owned.keys() | connections.found.keys():
-        server, connection = connections.found.get(number, (None, None))
-        mine = sorted(
-            connections.with_client_states(owned.get(number, ())),
+        members_by_session.setdefault(member.session, []).append(member)
+    infos = []
+    for session_id in members_by_session.keys() | connections.found.keys():
+        server, connection = connections.found.get(session_id, (None, None))
+        session_members = sorted(
+            connections.with_client_states(members_by_session.get(session_id, ())),
             key=lambda member: (not member.holds, member.token),
         )
-        found.append(SessionInfo(number, tuple(mine), connections.client_state(number), server, connection))
-    return sorted(found, key=_order)
+        infos.append(
+            SessionInfo(
+                session_id, tuple(session_members), connections.client_state(session_id), server, connection
+            )
+        )
+    return sorted(infos, key=_order)
 
 
 def _order(session: SessionInfo) -> tuple[bool, int, int]:
-    oldest = min((member.token for member in session.members), default=0)
-    return not session.members, oldest, session.number & (2**64 - 1)
+    """Return the key that sorts sessions by their oldest member, and then those without members by unsigned id."""
+    oldest_token = min((member.token for member in session.members), default=0)
+    return not session.members, oldest_token, session.number & (2**64 - 1)
 
 
 def sessions_view(sessions: Iterable[SessionInfo], root: str, now: datetime) -> View:
@@ -117,36 +134,39 @@ def sessions_view(sessions: Iterable[SessionInfo], root: str, now: datetime) -> 
 
 
 def _entry(session: SessionInfo, now: datetime) -> ViewRow:
-    first = session.members[0] if session.members else None
-    link = session.connection
+    """Return the row of one session. Its first member supplies the host, the pid and the label."""
+    first_member = session.members[0] if session.members else None
+    connection = session.connection
     is_connected = session.client.is_connected
     ages = [age for member in session.members if (age := views.age_s(member, now)) is not None]
-    known = {
+    cells = {
         "SESSION": views.session_text(session.number) if session.number else "none",
         "HOLDS": views.first_path_and_count(member.path for member in session.holds),
         "WAITS FOR": views.first_path_and_count(member.path for member in session.waits),
         "OLDEST": views.age_text(max(ages, default=None)),
         "CONNECTED": {
-            True: link.address if link else "yes",
+            True: connection.address if connection else "yes",
             False: "no",
             None: "?" if session.number else None,
         }[is_connected],
-        "WHO": first and views.holder_text(first),
-        "TIMEOUT": f"{link.timeout_s:g}s" if link and link.timeout_s is not None else None,
+        "WHO": first_member and views.holder_text(first_member),
+        "TIMEOUT": f"{connection.timeout_s:g}s" if connection and connection.timeout_s is not None else None,
         "SERVER": session.server,
         "SILENT": views.silence_text(session.client) if session.number else None,
     }
     data: dict[str, Json] = {
         "session": views.session_text(session.number),
-        "host": first.host if first else None,
-        "pid": first.pid if first else None,
+        "host": first_member.host if first_member else None,
+        "pid": first_member.pid if first_member else None,
         "holds": [views.member_json(member, now) for member in session.holds],
         "waits": [views.member_json(member, now) for member in session.waits],
         "connected": is_connected,
-        "address": printable(link.address) if link else None,
+        "address": printable(connection.address) if connection else None,
         "server": session.server,
-        "timeout_s": link.timeout_s if link else None,
+        "timeout_s": connection.timeout_s if connection else None,
         **views.client_json(session.client),
-        "connected_since": views.iso_time(server_time(link.opened_ms or 0)) if link else None,
+        "connected_since": views.iso_time(server_time(connection.opened_ms or 0)) if connection else None,
     }
-    return ViewRow(views.member_cells(first, now) | known, data, views.process_cells(first, "PROCESS"))
+    return ViewRow(
+        views.member_cells(first_member, now) | cells, data, views.process_cells(first_member, "PROCESS")
+    )

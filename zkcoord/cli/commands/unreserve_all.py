@@ -1,4 +1,9 @@
-"""`zkcoord unreserve --all`: frees the places that the operator has seen, and no later ones."""
+"""
+`zkcoord unreserve --all`: frees the places that the operator has seen, and no later ones.
+
+A *place* is one name's hold on a reservation. It is stored as a *record* below the reservation's path, and lasts until
+it is released or expires. Pauses and the starts of rate limits are stored there too, but are not freed.
+"""
 
 from collections import deque
 from collections.abc import Iterator
@@ -24,23 +29,27 @@ _COLUMNS = Column("OUTCOME", ColumnKind.WHOLE), Column("PATH", ColumnKind.PATH),
 
 
 def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
-    """Return the exit code. Also after an error, the output has each place that was freed."""
+    """
+    List the places at and below `root`, ask for confirmation unless `is_agreed`, and free them. Return the exit code.
+
+    The output has each place that was freed, even after an error.
+    """
     with open_for_action(settings) as look:
         places = _places_under(look, root)
         if places and not is_agreed:
-            for one in places:
-                click.echo(f"{path_text(parent(one.path))}: {one.holder}", err=True)
+            for place in places:
+                click.echo(f"{path_text(parent(place.path))}: {place.holder}", err=True)
             if not confirm(
                 f"Free these places, {len(places)} in all? Their holders are not told, and may still run."
             ):
                 return exit_codes.FAILED
-        freed: list[ViewRow] = []
-        view = View(f"places under {path_text(root)}", _COLUMNS, freed, empty_text="no place was freed")
+        freed_rows: list[ViewRow] = []
+        view = View(f"places under {path_text(root)}", _COLUMNS, freed_rows, empty_text="no place was freed")
         try:
-            for path, of_path in groupby(places, lambda one: parent(one.path)):
-                freed.extend(map(_entry, _free(look, path, list(of_path))))
+            for path, places_of_path in groupby(places, lambda place: parent(place.path)):
+                freed_rows.extend(map(_entry, _free(look, path, list(places_of_path))))
         except BaseException:
-            say(f"freed {len(freed)} of {len(places)} places: repeat this command")
+            say(f"freed {len(freed_rows)} of {len(places)} places: repeat this command")
             raise
         finally:
             render.show(view, settings.output)
@@ -51,34 +60,45 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
 
 
 def _places_under(look: BaseAdmin, root: str) -> list[PlaceRecord]:
-    """A listing may judge by this host's clock, so ask the server which places still count."""
+    """
+    Return the unexpired places at and below `root`, grouped by reservation.
+
+    A listing may use this host's clock, so each reservation is read again with the server's time.
+    """
+    # `read_reservations` needs a finished walk through the locks, whose own results are discarded.
     deque(look.locks(root, with_waiters=False), maxlen=0)
     look.check_readable(root)
-    found: list[PlaceRecord] = []
+    places: list[PlaceRecord] = []
     for path in sorted(set(map(parent, look.read_reservations(root).records))):
         look.reset_deadline()
-        survey = reservation_store_for(look.store, path).read_records("renew", look.deadline)
+        snapshot = reservation_store_for(look.store, path).read_records("renew", look.deadline)
         # The record of a rate limit stays, so it must not stop this command if it is damaged.
-        records = {record: stored for record, stored in survey.records.items() if not is_rate_record(record)}
-        found += unexpired_places(RecordsSnapshot(records, survey.now_ms))
-    return [one for one in found if not one.is_pause and not starter_of(one.holder)]
+        records = {
+            record: stored for record, stored in snapshot.records.items() if not is_rate_record(record)
+        }
+        places += unexpired_places(RecordsSnapshot(records, snapshot.now_ms))
+    return [place for place in places if not place.is_pause and not starter_of(place.holder)]
 
 
 def _free(look: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
-    """Yield those of one path that this call has ended. A renewal keeps a record's name, which no later place has."""
+    """
+    Delete these places of the reservation at `path`, and yield each place that was deleted before it expired.
+
+    A place that is renewed meanwhile is tried again. A renewal keeps a record's name, which no later place has.
+    """
     store = reservation_store_for(look.store, path)
     while places:
         look.reset_deadline()
-        survey = store.read_records("renew", look.deadline)
-        changed = []
-        for one in places:
-            if (stored := survey.records.get(one.path)) is not None:
+        snapshot = store.read_records("renew", look.deadline)
+        changed_places = []
+        for place in places:
+            if (stored := snapshot.records.get(place.path)) is not None:
                 look.reset_deadline()
-                if (now_ms := store.remove(one.path, stored, look.deadline)) is None:
-                    changed.append(one)
-                elif not is_expired(stored, max(now_ms, survey.now_ms)):
-                    yield one
-        places = changed
+                if (now_ms := store.remove(place.path, stored, look.deadline)) is None:
+                    changed_places.append(place)
+                elif not is_expired(stored, max(now_ms, snapshot.now_ms)):
+                    yield place
+        places = changed_places
 
 
 def _entry(place: PlaceRecord) -> ViewRow:

@@ -1,4 +1,14 @@
-"""The sentences that end the tables of `zkcoord why` and `deadlocks`. They claim only what is known. No I/O."""
+"""
+The sentences that end the tables of `zkcoord why` and `deadlocks`. They claim only what is known. No I/O.
+
+A `Summary` has sentences, a hint about what to do, and a command for that. A *member* is a holder or waiter in a lock's
+queue. A *chain* is the list of members that block a lock, directly or through further locks; each is a `WaitLink`. A
+*cycle* is a deadlock, in which each step is a waiter and the member that blocks it.
+
+On Redis and SQL, a holder has a *lease*: the time for which the store keeps its lock without a renewal. A *reservation*
+has *places*, which are held by names instead of processes. A *key* is a single ephemeral znode that another program
+uses as a lock.
+"""
 
 import math
 from collections.abc import Sequence
@@ -20,7 +30,7 @@ from zkcoord.cli.common.views import (
     path_text,
 )
 
-#: Most holders that are described. The table has the others.
+#: The maximum number of holders that are described. The table has the others.
 _DESCRIBED = 3
 
 #: What to do about a deadlock, by whether it is certain.
@@ -34,42 +44,45 @@ def summarize_chain(
     links: Sequence[WaitLink], now: datetime, *, has_waiters: bool, is_complete: bool
 ) -> Summary:
     """
-    Say who blocks a lock.
+    Return the summary that says who blocks a lock, and what to do about it.
+
+    It names the first of these that exists: a holder that waits, but is about to lose its lock; a deadlock; or the
+    members at the end of the chain, which wait for nothing.
 
     Args:
-        links: the result of `chain`, with the states of the clients; not empty.
-        now: for ages.
+        links: the result of `follow_waits`, with the states of the clients; not empty.
+        now: the time up to which ages are calculated.
         has_waiters: whether anybody waits for the lock.
         is_complete: whether all other locks were read, so that no wait can be missing.
     """
-    firsts = [link for link in links if link.earlier_step is None]
-    closing = [link for link in links if link.is_deadlock_certain is not None]
-    # The waits of a holder that is about to go block nobody for long, and its deadlock ends.
-    blockers = [link for link in firsts if link.waits_for and _is_leaving(link.holder)]
-    # The chain may have first met that process at another of its locks.
-    blockers = blockers or [link for link in closing if _is_broken(link.holder)][:1]
-    if not blockers and closing:
-        return _of_deadlock(closing)
-    blockers = blockers or [link for link in firsts if not link.waits_for]
+    first_visits = [link for link in links if link.earlier_step is None]
+    deadlock_links = [link for link in links if link.is_deadlock_certain is not None]
+    # The waits of a holder that is about to lose its lock block nobody for long, and its deadlock ends.
+    blockers = [link for link in first_visits if link.waits_for and _is_leaving(link.holder)]
+    # The chain may have first reached the process of a broken holder at another of its locks.
+    blockers = blockers or [link for link in deadlock_links if _is_broken(link.holder)][:1]
+    if not blockers and deadlock_links:
+        return _of_deadlock(deadlock_links)
+    blockers = blockers or [link for link in first_visits if not link.waits_for]
     if not blockers:
         sentence = "Each of these processes waits for a lock, but no deadlock is known."
         return Summary((sentence,), "look again in a moment", command_for("why", links[0].holder))
     blockers.sort(key=lambda link: not _is_leaving(link.holder))
-    last = set(blockers)
-    if any(link.is_wait_uncertain for link in links if link not in last):
-        lead = "Perhaps blocked by"
+    blocker_set = set(blockers)
+    if any(link.is_wait_uncertain for link in links if link not in blocker_set):
+        opening = "Perhaps blocked by"
     elif has_waiters or blockers[0].holder.path != links[0].holder.path:
-        lead = "Blocked by"
+        opening = "Blocked by"
     else:
-        lead = "Nobody waits for it. Held by"
+        opening = "Nobody waits for it. Held by"
     if len(blockers) == 1:
         sentences = [
-            f"{lead} {member_in_sentence(blockers[0].holder)}.",
+            f"{opening} {member_in_sentence(blockers[0].holder)}.",
             f"It {_doing(blockers[0], now, is_complete)}.",
         ]
     else:
         are_readers = all(link.holder.kind == "read" for link in blockers)
-        sentences = [f"{lead} {len(blockers)} {'readers' if are_readers else 'holders'}:"]
+        sentences = [f"{opening} {len(blockers)} {'readers' if are_readers else 'holders'}:"]
         for link in blockers[:_DESCRIBED]:
             sentences.append(f"- {member_in_sentence(link.holder)} {_doing(link, now, is_complete)}.")
         if len(blockers) > _DESCRIBED:
@@ -78,29 +91,38 @@ def summarize_chain(
 
 
 def _is_broken(holder: Member) -> bool:
-    """Return whether a holder's lock was broken on Redis or SQL, where it stays until its lease ends."""
+    """Return whether a holder's lock was broken on Redis or SQL, where the holder is listed until its lease expires."""
     return holder.lost_since is not None and isinstance(holder.client, LeaseClient)
 
 
 def _is_in_group(holder: Member) -> bool:
-    """Return whether a holder is a group's member on Redis or SQL, which joins again after a break."""
+    """Return whether a holder is a process in a `Group` on Redis or SQL, which joins again after a break."""
     owner = (json_object(holder.raw) or {}).get("owner")  # `Member.owner` may be shortened
     return holder.kind == "read" and GROUP_OWNER_PATTERN.fullmatch(str(owner)) is not None
 
 
 def _end_deadlock(holder: Member | None, is_certain: bool) -> tuple[str, str]:
-    """Return the advice and the command for a deadlock with this holder."""
+    """
+    Return the hint and the command for ending a deadlock at this holder. The command is empty if none would help.
+
+    `holder` is None if the deadlock has only waiters.
+    """
     if holder is not None and _is_in_group(holder):
         return "stop the process that waits for the group's path as a lock", ""
     return _END_IT[is_certain], command_for("break", holder) if holder else ""
 
 
 def _is_leaving(holder: Member) -> bool:
+    """Return whether a holder is about to lose its lock, because it is unresponsive or its lock was broken."""
     return is_unresponsive(holder) or _is_broken(holder)
 
 
 def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
-    """Return the end of a sentence about a holder."""
+    """
+    Return the end of a sentence about a link's member: its state, how long it has held the lock, and what it waits for.
+
+    `is_complete` says whether all other locks were read.
+    """
     holder = link.holder
     client = link.holder.client or Client()
     path = path_text(link.holder.path)
@@ -113,21 +135,25 @@ def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
     if not holder.holds:
         return f"is ahead in the queue of {path}"
     age = views.age_s(holder, now)
-    held = f"holds {path}" if age is None else f"has held {path} for {views.held_text(holder, now)}"
-    unread = "" if is_complete or link.possibly_waits_for else " among those that were read"
+    held_text = f"holds {path}" if age is None else f"has held {path} for {views.held_text(holder, now)}"
+    caveat = "" if is_complete or link.possibly_waits_for else " among those that were read"
     if client.state == "alive":
-        held = f"is alive and {held}"
-    runner = f"task {holder.task}" if holder.task else f"thread {holder.thread}" if holder.thread else ""
-    if runner and not link.possibly_waits_for:  # others of its process may well wait
-        return f"{held}; its {runner} {link.status_in_sentence}{unread}"
-    return f"{held}, and {link.status_in_sentence}{unread}"
+        held_text = f"is alive and {held_text}"
+    thread_or_task = (
+        f"task {holder.task}" if holder.task else f"thread {holder.thread}" if holder.thread else ""
+    )
+    if thread_or_task and not link.possibly_waits_for:  # other threads or tasks of its process may well wait
+        return f"{held_text}; its {thread_or_task} {link.status_in_sentence}{caveat}"
+    return f"{held_text}, and {link.status_in_sentence}{caveat}"
 
 
 def _loss(holder: Member) -> str:
+    """Return the end of a sentence about a holder whose lock was broken: when its lease expires."""
     return f"has lost {path_text(holder.path)}, and its lease ends in {views.lease_left_s(holder) or 0:.0f} s"
 
 
 def _fate(client: Client, path: str) -> str:
+    """Return the end of a sentence about an unresponsive client: its state, and when it loses the lock at `path`."""
     if isinstance(client, LeaseClient):
         return f"has been silent for {client.silent_s:.0f} s, and loses {path} in {client.left_s or 0:.0f} s"
     state = "is cut off" if client.state == "cut off" else f"has been frozen for {client.silent_s:.0f} s"
@@ -135,62 +161,79 @@ def _fate(client: Client, path: str) -> str:
 
 
 def _next_step(holders: list[Member]) -> tuple[str, str]:
-    """Return the advice, and a command for the first holder."""
-    first = holders[0]
-    if _is_leaving(first) or not first.holds:
-        return "wait, and look again", command_for("holders", first)
-    logs = f"look at {'its' if len(holders) == 1 else 'their'} logs"
-    if is_permanent(first) and first.kind != "key":
-        return "if its process has ended, break the lock", command_for("break", first)
-    # No command can take back a key. Another library's holder may not listen, and `revoke` would overwrite its name.
-    if first.kind == "key" or first.pid is None or _is_in_group(first):
-        return f"{logs}, or stop the process", ""
-    whom = "it" if len(holders) == 1 else "the first"
-    if isinstance(first.client, LeaseClient):
-        return f"{logs}; if {whom} hangs, stop it, or break its lock {UNLESS_IN_TRANSACTION}", command_for(
-            "break", first
+    """
+    Return a hint about the members that block a lock, and a command for the first of them; empty if none would help.
+    """
+    first_holder = holders[0]
+    if _is_leaving(first_holder) or not first_holder.holds:
+        return "wait, and look again", command_for("holders", first_holder)
+    logs_hint = f"look at {'its' if len(holders) == 1 else 'their'} logs"
+    if is_permanent(first_holder) and first_holder.kind != "key":
+        return "if its process has ended, break the lock", command_for("break", first_holder)
+    # No command can break or revoke a key. Another library's holder, which records no pid, may ignore a revoke, and
+    # `revoke` would overwrite its name.
+    if first_holder.kind == "key" or first_holder.pid is None or _is_in_group(first_holder):
+        return f"{logs_hint}, or stop the process", ""
+    target_text = "it" if len(holders) == 1 else "the first"
+    if isinstance(first_holder.client, LeaseClient):
+        return (
+            f"{logs_hint}; if {target_text} hangs, stop it, or break its lock {UNLESS_IN_TRANSACTION}",
+            command_for("break", first_holder),
         )
-    return f"{logs}, or ask {whom} to release", command_for("revoke", first)
+    return f"{logs_hint}, or ask {target_text} to release", command_for("revoke", first_holder)
 
 
-def _of_deadlock(closing: list[WaitLink]) -> Summary:
-    """`closing` are the links that come back to a deadlocked process."""
-    link = max(closing, key=lambda one: bool(one.is_deadlock_certain))
+def _of_deadlock(deadlock_links: list[WaitLink]) -> Summary:
+    """Return the summary of a chain that ends in a deadlock. `deadlock_links` return to a deadlocked process."""
+    link = max(deadlock_links, key=lambda candidate: bool(candidate.is_deadlock_certain))
     holder = link.holder
     is_certain = bool(link.is_deadlock_certain)
-    has = "holds" if holder.holds else "is ahead in the queue of"
+    relation = "holds" if holder.holds else "is ahead in the queue of"
     sentences = (
         "Blocked by a deadlock."
         if is_certain
         else "Perhaps blocked by a deadlock; another thread may still end it.",
         f"One process in it is {member_in_sentence(holder)}.",
-        f"It {has} {path_text(holder.path)}, and {'waits' if is_certain else 'may wait'} for"
+        f"It {relation} {path_text(holder.path)}, and {'waits' if is_certain else 'may wait'} for"
         f" {format_paths(link.waits_for)}.",
     )
-    if (
-        len(closing) > 1 or link.closes_several_cycles or not holder.holds
-    ):  # breaking this lock may not be enough
+    # Breaking this lock may not be enough.
+    if len(deadlock_links) > 1 or link.closes_several_cycles or not holder.holds:
         return Summary(sentences, "see which locks are in the cycle", "zkcoord deadlocks")
     return Summary(sentences, *_end_deadlock(holder, is_certain))
 
 
 def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
-    """Say how to end the first of some deadlocks, or the first certain one. Those with a broken lock come last."""
+    """
+    Return the summary that says how to end one of these deadlocks.
+
+    It prefers a cycle without a broken lock, then a certain cycle, then the first.
+    """
     are_certain = [all(step.is_exact for step in cycle) for cycle in cycles]
-    broken = [[step.blocker for step in cycle if _is_broken(step.blocker)] for cycle in cycles]
-    at = max(range(len(cycles)), key=lambda one: (not broken[one], are_certain[one]))
-    if lost := broken[at]:
+    broken_holders_by_cycle = [
+        [step.blocker for step in cycle if _is_broken(step.blocker)] for cycle in cycles
+    ]
+    chosen_index = max(
+        range(len(cycles)), key=lambda index: (not broken_holders_by_cycle[index], are_certain[index])
+    )
+    if broken_holders := broken_holders_by_cycle[chosen_index]:
         return Summary(
-            (f"In cycle {at + 1}, {member_in_sentence(lost[0])} {_loss(lost[0])}.",), *_next_step(lost)
+            (
+                f"In cycle {chosen_index + 1}, {member_in_sentence(broken_holders[0])} {_loss(broken_holders[0])}.",
+            ),
+            *_next_step(broken_holders),
         )
-    is_certain = are_certain[at]
-    what = (
+    is_certain = are_certain[chosen_index]
+    description = (
         "is a deadlock: each row waits for the next"
         if is_certain
         else "may be a deadlock; another thread may still end it"
     )
-    holder = next((step.blocker for step in (cycles[at][-1], *cycles[at]) if step.blocker.holds), None)
-    return Summary((f"Cycle {at + 1} {what}.",), *_end_deadlock(holder, is_certain))
+    holder = next(
+        (step.blocker for step in (cycles[chosen_index][-1], *cycles[chosen_index]) if step.blocker.holds),
+        None,
+    )
+    return Summary((f"Cycle {chosen_index + 1} {description}.",), *_end_deadlock(holder, is_certain))
 
 
 def summarize_transaction(holder: Member, backend_pid: int | None) -> Summary:
@@ -205,9 +248,10 @@ def summarize_transaction(holder: Member, backend_pid: int | None) -> Summary:
 
 def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member]) -> Summary:
     """
-    Sum up the windows of a rate limit. Never advise to free its starts, which would break the vendor's limit.
+    Return the summary of a rate limit: the starts that each time window has used, the waiters, and any pause.
 
-    `waiters` are in the reservation's queue, which a caller of this release only passes to create the record.
+    It never advises to free the starts, which would break the vendor's limit. A rate limit is stored as a reservation,
+    and `waiters` are in that reservation's queue, which a caller of this release passes only to create the record.
     """
     if rate_limit.error is not None:
         sentences = [f"Nothing starts, because {rate_limit.error}."]
@@ -229,18 +273,18 @@ def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member])
         length = "" if left_s is None else f" for another {views.age_text(math.ceil(left_s))}"
         sentences.append(f"It is {pause.label}{reason}{length}.")
         return Summary(tuple(sentences), "to end the pause now", command_to_end(pause))
-    advice = "after that, look again" if rate_limit.error else "starts end by themselves; to look again"
-    return Summary(tuple(sentences), advice, command_for("why", rate_limit))
+    hint = "after that, look again" if rate_limit.error else "starts end by themselves; to look again"
+    return Summary(tuple(sentences), hint, command_for("why", rate_limit))
 
 
 def summarize_reservation(holders: tuple[Member, ...]) -> Summary:
-    """Return the answer for the pauses and places of a reservation; if it has none, for its first waiter."""
+    """Return the summary of a reservation. `holders` are its pauses and places; if it has none, its first waiter."""
     first = holders[0]
     if not first.holds:
-        advice = "if that has died, the next one goes on when its session or lease ends"
+        hint = "if that has died, the next one goes on when its session or lease ends"
         return Summary(
             (f"All places are free, and {member_in_sentence(first)} is next.",),
-            advice,
+            hint,
             command_for("holders", first),
         )
     if first.kind == "pause":
