@@ -70,15 +70,15 @@ def break_(settings: CliSettings, path: str, token: int, reason: str | None, yes
     broken.
     """
     reason = optional_text("reason", reason)
-    with open_for_action(settings) as look:
-        queue, holders = _holders(look, path, token)
+    with open_for_action(settings) as admin:
+        queue, holders = _holders(admin, path, token)
         if not yes:
-            _confirm(settings, look, queue, holders, f"Break {described(holders[0], clock.utc())}?")
-        if not look.break_or_revoke("break", holders[0], reason):
+            _confirm(settings, admin, queue, holders, f"Break {described(holders[0], clock.utc())}?")
+        if not admin.break_or_revoke("break", holders[0], reason):
             say("the holder has released the lock in the meantime")
             return exit_codes.FAILED
     render.show(outcomes_view([(holders[0], "broken")], path, clock.utc()), settings.output)
-    if look.lease_store_name:
+    if admin.lease_store_name:
         say("the lock is free when its lease ends" + ("; to keep --reason needs ZooKeeper" if reason else ""))
     return exit_codes.OK
 
@@ -132,14 +132,14 @@ def revoke(
       124  the lock was still held after --wait
     """
     reason = optional_text("reason", reason)
-    with open_zk_admin(settings) as look:
-        look.before_output()
-        look.reset_deadline()
-        coordinator = look.coordinator
-        queue, holders = _holders(look, path, token)
+    with open_zk_admin(settings) as admin:
+        admin.before_output()
+        admin.reset_deadline()
+        coordinator = admin.coordinator
+        queue, holders = _holders(admin, path, token)
         if then_break and not yes:
             holders_text = ", ".join(described(holder, clock.utc()) for holder in holders)
-            _confirm(settings, look, queue, holders, f"Ask, and after {wait:g} s break, {holders_text}?")
+            _confirm(settings, admin, queue, holders, f"Ask, and after {wait:g} s break, {holders_text}?")
 
         def act_on_holder(action: Callable[..., bool], holder: Member, all_targets: list[Member]) -> bool:
             """Revoke or break one of `all_targets`; return False if that holder is already gone."""
@@ -175,21 +175,21 @@ def revoke(
     return exit_codes.WAIT_ENDED if has_timed_out else exit_codes.OK
 
 
-def _holders(look: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Member, ...], list[Member]]:
+def _holders(admin: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Member, ...], list[Member]]:
     """
     Return the lock's queue and its holders; with a token, only the holder that has this token.
 
     Prints the reason and exits the command if there is no such holder, or if this kind of lock cannot be broken or
     revoked.
     """
-    _, queue = look.lock_at(path)
+    _, queue = admin.lock_at(path)
     holders = [member for member in queue if member.holds]
     matching_holders = [holder for holder in holders if token in (None, holder.token)]
     if reservations.is_reservation(queue):
         say(
             f"{path_text(path)} is a reservation, not a lock: {reservations.break_alternative_hint(queue, token)}"
         )
-    elif any(look.is_held_without_queue(holder, path) for holder in holders):
+    elif any(admin.is_held_without_queue(holder, path) for holder in holders):
         say(
             f"{path_text(path)} is held, but this kind of lock cannot be taken back; `zkcoord holders` shows the holder"
         )
@@ -208,17 +208,19 @@ def _not_found(path: str, token: int | None, holders: list[Member]) -> str:
 
 
 def _confirm(
-    settings: CliSettings, look: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
+    settings: CliSettings, admin: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
 ) -> None:
     """Show whether the holders are alive and who the next waiter is, then ask `question`. On a no, exit the command."""
-    look.reset_deadline()
-    look.load_connections()
-    waiter = next((member for member in look.connections.with_client_states(queue) if not member.holds), None)
+    admin.reset_deadline()
+    admin.load_connections()
+    waiter = next(
+        (member for member in admin.connections.with_client_states(queue) if not member.holds), None
+    )
     revoke_command_for = partial(views.command_for, "revoke")
     state_lines = holder_state_lines(
-        look.connections.with_client_states(holders), waiter, revoke_command_for, settings.hosts_reminder
+        admin.connections.with_client_states(holders), waiter, revoke_command_for, settings.hosts_reminder
     )
-    for line in (*state_lines, look.connections.hint()):
+    for line in (*state_lines, admin.connections.hint()):
         if line:
             click.echo(line, err=True)
     if not confirm(question):
@@ -247,7 +249,10 @@ def described(holder: Member, now: datetime) -> str:
 
 
 def holder_state_lines(
-    holders: Iterable[Member], waiter: Member | None, how: Callable[[Member], str], reminder: str = ""
+    holders: Iterable[Member],
+    waiter: Member | None,
+    revoke_action_for: Callable[[Member], str],
+    reminder: str = "",
 ) -> Iterator[str]:
     """
     Yield lines that help an operator decide whether to break a lock.
@@ -270,7 +275,7 @@ def holder_state_lines(
         if holder.note:
             yield f"its last note: {holder.note}"
         if holder.listens:
-            yield f"it reacts to requests for the lock{reminder}: {how(holder)}"
+            yield f"it reacts to requests for the lock{reminder}: {revoke_action_for(holder)}"
     waiter_state = (
         f", which is {waiter.client.state}" if waiter and waiter.client and is_unresponsive(waiter) else ""
     )

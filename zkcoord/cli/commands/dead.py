@@ -101,31 +101,31 @@ def dead(
         if is_wrong:
             raise click.UsageError(message)
     path = normalize(path)
-    with open_zk_admin(settings) as look:
-        dead_letters = _open(look, path)
-        entries = _chosen(dead_letters.entries(look.deadline), ids, path)
+    with open_zk_admin(settings) as admin:
+        dead_letters = _open(admin, path)
+        entries = _chosen(dead_letters.entries(admin.deadline), ids, path)
         if not (wants_change and entries):
-            _list(look, path, entries, len(entries) if is_all else limit)
+            _list(admin, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
-        look.before_output()
+        admin.before_output()
         question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
         if not (yes or confirm(question)):
             return exit_codes.FAILED
-        return _change(look, dead_letters, path, {entry.id for entry in entries}, revives=revive)
+        return _change(admin, dead_letters, path, {entry.id for entry in entries}, revives=revive)
 
 
-def _open(look: ZkAdmin, path: str) -> DeadLetters:
+def _open(admin: ZkAdmin, path: str) -> DeadLetters:
     """
     Return the dead letters of the work queue at a path.
 
     Raises `ConfigError` if the path is no work queue, since the recipe would create one there.
     """
-    node = znodes.get(path, client=look.coordinator, timeout=look.deadline)
+    node = znodes.get(path, client=admin.coordinator, timeout=admin.deadline)
     if node is None or not is_work_queue(node.data):
         raise ConfigError(f"there is no work queue at {path_text(path)}: `zkcoord queues` lists them")
     if (record := znodes.Record(path, RECIPE, 2)).is_newer(node.data):
         record.decode(node.data)  # raises the error that asks for an upgrade
-    return DeadLetters(QueueLayout(path, look.coordinator))
+    return DeadLetters(QueueLayout(path, admin.coordinator))
 
 
 def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[ItemName]:
@@ -144,54 +144,56 @@ def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[It
     return [entry for entry in entries if entry.id in wanted_ids] if ids else entries
 
 
-def _batches(look: ZkAdmin, entries: list[ItemName]) -> Iterator[list[ItemName]]:
+def _batches(admin: ZkAdmin, entries: list[ItemName]) -> Iterator[list[ItemName]]:
     """Yield the entries in batches. Each batch gets the whole of ``--timeout``."""
     for start in range(0, len(entries), _BATCH):
-        look.reset_deadline()
+        admin.reset_deadline()
         yield entries[start : start + _BATCH]
 
 
-def _with_data(look: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
+def _with_data(admin: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
     """Yield each dead letter that still exists, with its data. The data is None if this client may not read it."""
-    for batch in _batches(look, entries):
+    for batch in _batches(admin, entries):
         entry_by_path = {f"{path}/dead/{entry.name}": entry for entry in batch}
-        for letter_path, reply in read_each(look.client, get_data, entry_by_path):
+        for letter_path, reply in read_each(admin.client, get_data, entry_by_path):
             try:
-                yield entry_by_path[letter_path], reply_of(reply, look.deadline)[0]
+                yield entry_by_path[letter_path], reply_of(reply, admin.deadline)[0]
             except NoNodeError:
                 continue
             except NoAuthError:
-                look.unreadable.append(letter_path)
+                admin.unreadable.append(letter_path)
                 yield entry_by_path[letter_path], None
 
 
-def _list(look: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
+def _list(admin: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
     """Print the first `limit` dead letters, and on stderr how many more there are."""
-    look.show(dead_view(_with_data(look, path, entries[:limit]), path))
+    admin.show(dead_view(_with_data(admin, path, entries[:limit]), path))
     if len(entries) > limit:
         click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
 
 
-def _change(look: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
+def _change(admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
     """
     Revive or discard the dead letters with these ids, print the outcome, and return the exit code.
 
     The dead letters are listed again here. Only those in `ids` are changed, since the user has agreed to no others.
     """
-    look.reset_deadline()
-    entries = [entry for entry in dead_letters.converted_entries(look.deadline) if entry.id in ids]
+    admin.reset_deadline()
+    entries = [entry for entry in dead_letters.converted_entries(admin.deadline) if entry.id in ids]
     outcome = "revived" if revives else "discarded"
     changed_ids: list[str] = []
     try:
-        for batch in _batches(look, entries):
-            changed_ids += [entry.id for entry in dead_letters.remove(batch, look.deadline, revives=revives)]
+        for batch in _batches(admin, entries):
+            changed_ids += [entry.id for entry in dead_letters.remove(batch, admin.deadline, revives=revives)]
     except BaseException:
         say(
             f"stopped after at least {len(changed_ids)} of {len(entries)} were {outcome}: `zkcoord dead` lists the rest"
         )
         raise
     finally:
-        look.show(changes_view(changed_ids, outcome, path))  # only now, so that a closed pipe stops no change
+        admin.show(
+            changes_view(changed_ids, outcome, path)
+        )  # only now, so that a closed pipe stops no change
     if missed_count := len(entries) - len(changed_ids) + len(ids - {entry.id for entry in entries}):
         say(f"not {outcome}: {_counted(missed_count)} that another client has removed or changed")
     return exit_codes.FAILED if missed_count else exit_codes.OK

@@ -56,10 +56,10 @@ class SessionSizeEstimator:
     bytes are attributed to the session that owns the sampled znode.
     """
 
-    def __init__(self, look: ZkAdmin, root: str) -> None:
-        self._look = look
+    def __init__(self, admin: ZkAdmin, root: str) -> None:
+        self._admin = admin
         # Whether the walk may miss ephemeral znodes: those outside the root or chroot, and the claims of work queues.
-        self._is_partial = root != "/" or bool(look.client.chroot)
+        self._is_partial = root != "/" or bool(admin.client.chroot)
         self._total = 0  # the bytes of all paths so far
         self._stands_for: dict[str, int] = {}  # for each sampled path, the bytes that it represents
 
@@ -72,7 +72,7 @@ class SessionSizeEstimator:
             for name in names:
                 path = join(directory, name)
                 previous_total = self._total
-                self._total += size_of([full_path(self._look.client, path)])
+                self._total += size_of([full_path(self._admin.client, path)])
                 if steps_crossed := self._total // _STEP_BYTES - previous_total // _STEP_BYTES:
                     self._stands_for[path] = steps_crossed * _STEP_BYTES
 
@@ -92,7 +92,7 @@ class SessionSizeEstimator:
         """Return the estimated sizes by session id; empty, without any request, if all paths together are harmless."""
         sizes: Counter[int] = Counter()
         if self._total >= _NEAR_BYTES:
-            for path, stat in read_stats(self._look.client, self._stands_for, self._look.deadline).items():
+            for path, stat in read_stats(self._admin.client, self._stands_for, self._admin.deadline).items():
                 if stat.ephemeralOwner:
                     sizes[stat.ephemeralOwner] += self._stands_for[path]
         return sizes

@@ -38,8 +38,8 @@ class UnusedDirectoryCounter:
     *subtree*, which is the root or one of its children.
     """
 
-    def __init__(self, look: ZkAdmin, root: str) -> None:
-        self._look = look
+    def __init__(self, admin: ZkAdmin, root: str) -> None:
+        self._admin = admin
         self._depth = len(root.rstrip("/").split("/"))  # the number of segments in the root's path
         self._leaves = 0  # the number of znodes without children so far
         self._counts: Counter[str] = Counter()  # the estimated unused directories, by subtree
@@ -52,7 +52,7 @@ class UnusedDirectoryCounter:
         # The offset continues the stride of the previous batches.
         sample = leaves[-self._leaves % _STEP :: _STEP]
         self._leaves += len(leaves)
-        for path, stat in read_stats(self._look.client, sample, self._look.deadline).items():
+        for path, stat in read_stats(self._admin.client, sample, self._admin.deadline).items():
             # Cversion counts changes of children.
             if stat.cversion and not (stat.numChildren or stat.dataLength):
                 directory = parent(path)

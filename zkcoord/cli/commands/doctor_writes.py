@@ -18,23 +18,23 @@ from zkcoord.cli.common.views import path_text
 _MEMBER_BYTES = 200
 
 
-def check_writes(look: ZkAdmin, root: str) -> Iterator[Finding]:
+def check_writes(admin: ZkAdmin, root: str) -> Iterator[Finding]:
     """
     Yield a finding if no znode can be created in `root`, or if that cannot be checked.
 
     If `root` does not exist, its closest ancestor that exists is checked instead.
     """
     path = root
-    refusal = _try_create(look, path)
+    refusal = _try_create(admin, path)
     while isinstance(refusal, NoNodeError) and path != "/":
         path = parent(path)
-        refusal = _try_create(look, path)
+        refusal = _try_create(admin, path)
     if isinstance(refusal, QuotaExceededError):
         text = "a hard quota is used up, so no lock can be taken: delete znodes, or raise it with setquota"
         yield Finding("fault", "writes", text, path_text(path))
     elif isinstance(refusal, NoAuthError):
         text = "the ACL lets this client create no lock here: give --auth-file, or grant CREATE with setAcl"
-        yield Finding("fault" if _is_closed(look, path, root) else "note", "writes", text, path_text(path))
+        yield Finding("fault" if _is_closed(admin, path, root) else "note", "writes", text, path_text(path))
     elif not isinstance(refusal, RolledBackError):
         text = (
             f"not checked whether a lock can be created here: the trial ended with {type(refusal).__name__}"
@@ -42,34 +42,34 @@ def check_writes(look: ZkAdmin, root: str) -> Iterator[Finding]:
         yield Finding("note", "writes", text, path_text(path))
 
 
-def _is_closed(look: ZkAdmin, path: str, root: str) -> bool:
+def _is_closed(admin: ZkAdmin, path: str, root: str) -> bool:
     """
     Return whether no client at all can create a lock in `root`; False if the ACL cannot be read.
 
     `path` is `root`, or its closest ancestor that exists. That this client was refused there proves little, since a
     monitor may have fewer permissions than the application.
     """
-    reply = reply_if_readable(look.client.get_acls_async(path), look.deadline)
+    reply = reply_if_readable(admin.client.get_acls_async(path), admin.deadline)
     if reply is None:
         return False
     acls, stat = reply
-    built_in_children = int(path == "/" and not look.client.chroot)  # the znode /zookeeper
+    built_in_children = int(path == "/" and not admin.client.chroot)  # the znode /zookeeper
     # Each child has its own ACL, which may allow locks.
     has_children = path == root and stat.numChildren > built_in_children
     return not has_children and not any(acl.perms & Permissions.CREATE for acl in acls)
 
 
-def _try_create(look: ZkAdmin, directory: str) -> object:
+def _try_create(admin: ZkAdmin, directory: str) -> object:
     """
     Try to create a child of `directory`, in a transaction whose second operation always fails.
 
     Return the error of the create. It is `RolledBackError` if the server would have created the child.
     """
     child = f"{directory.rstrip('/')}/zkcoord-doctor-{uuid.uuid4()}"
-    transaction = look.client.transaction()
+    transaction = admin.client.transaction()
     transaction.create(child, bytes(_MEMBER_BYTES), ephemeral=True)
     transaction.check(f"{child}/missing", 0)
     try:
-        return transaction.commit_async().get(timeout=look.deadline.remaining())[0]
+        return transaction.commit_async().get(timeout=admin.deadline.remaining())[0]
     except (KazooException, KazooTimeoutError) as error:
         return error

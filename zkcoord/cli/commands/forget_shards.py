@@ -20,7 +20,7 @@ from zkcoord.cli.common.views import path_text
 from zkcoord.znodes import Record
 
 
-def forget_shards(look: BaseAdmin, found: ShardOwnership, may: Callable[[str], bool]) -> int:
+def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callable[[str], bool]) -> int:
     """
     Delete a partitioner's record unless a member is running, and return the exit code.
 
@@ -29,20 +29,20 @@ def forget_shards(look: BaseAdmin, found: ShardOwnership, may: Callable[[str], b
     Fencing tokens keep growing afterwards: on Redis and SQL no lock is touched, and ZooKeeper's tokens are those of the
     whole server.
     """
-    path = found.path
-    shown_path = path_text(found.path)
-    store = store_for(look.store, job_lock_path(found.path))
-    locks = {f"{path}/members", *shard_paths(path, found.shards)}
-    if not look.locks_in_use(locks):
-        if not may(f"Forget that {shown_path} has {found.shards} shards?"):
+    path = partitioner.path
+    shown_path = path_text(partitioner.path)
+    store = store_for(admin.store, job_lock_path(partitioner.path))
+    locks = {f"{path}/members", *shard_paths(path, partitioner.shards)}
+    if not admin.locks_in_use(locks):
+        if not confirm(f"Forget that {shown_path} has {partitioner.shards} shards?"):
             return exit_codes.FAILED
-        look.reset_deadline()
-    if look.locks_in_use(locks):  # check again: the operator may have taken long to answer
+        admin.reset_deadline()
+    if admin.locks_in_use(locks):  # check again: the operator may have taken long to answer
         say(
             f"nothing was done: {shown_path} has members: stop them first; a killed one counts until it has expired"
         )
         return exit_codes.FAILED
-    child_paths = {f"{path}/{name}" for name in store.children(path, look.deadline)}
+    child_paths = {f"{path}/{name}" for name in store.children(path, admin.deadline)}
     if foreign_paths := sorted(
         child_path for child_path in child_paths - locks if not child_path.startswith(f"{path}/shard-")
     ):
@@ -51,13 +51,16 @@ def forget_shards(look: BaseAdmin, found: ShardOwnership, may: Callable[[str], b
         )
         return exit_codes.FAILED
     for path_to_delete in (*child_paths, path):
-        look.reset_deadline()
-        store.delete(path_to_delete, None, look.deadline)  # a znode stays if it has children
-    if look.locks_in_use(locks):  # a new member may have checked the number just before the delete
+        admin.reset_deadline()
+        store.delete(path_to_delete, None, admin.deadline)  # a znode stays if it has children
+    if admin.locks_in_use(locks):  # a new member may have checked the number just before the delete
         store.ensure_record(
-            Record(path, "partitioner", shards=int), PARTITIONER_CHILDREN, look.deadline, shards=found.shards
+            Record(path, "partitioner", shards=int),
+            PARTITIONER_CHILDREN,
+            admin.deadline,
+            shards=partitioner.shards,
         )
-    if any(ownership.shards == found.shards for ownership in read_shard_ownerships(look, [path])):
+    if any(ownership.shards == partitioner.shards for ownership in read_shard_ownerships(admin, [path])):
         say(f"not forgotten: {shown_path} is in use: stop its members first")
         return exit_codes.FAILED
     click.echo(f"{shown_path}: forgotten")

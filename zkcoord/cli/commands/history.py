@@ -47,8 +47,8 @@ def history(settings: CliSettings, root: str) -> None:
     Events and the notes of holders are stored inside the chroot, with the ACL of their locks. So programs with
     different ACLs each need their own ZKCOORD_STATE. Locks and jobs do not depend on this data.
     """
-    with open_zk_admin(settings) as look:
-        look.show(history_view(read_events(look.client, root, look.deadline, look.unreadable), root))
+    with open_zk_admin(settings) as admin:
+        admin.show(history_view(read_events(admin.client, root, admin.deadline, admin.unreadable), root))
 
 
 def history_view(events: Iterable[ViewRow], root: str) -> View:

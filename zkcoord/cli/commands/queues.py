@@ -48,13 +48,13 @@ def queues(settings: CliSettings, root: str) -> None:
 
     A count is "-" if you have no permission to read it, or if this release cannot count it in the stored format.
     """
-    with open_zk_admin(settings) as look:
+    with open_zk_admin(settings) as admin:
         batches = walk_batches(
-            look.client, root, look.deadline, look.unreadable, also=lambda _, names: may_have_items(names)
+            admin.client, root, admin.deadline, admin.unreadable, also=lambda _, names: may_have_items(names)
         )
         candidates = ([path for path, names in batch.items() if may_have_items(names)] for batch in batches)
-        look.show(
-            queues_view((counts for paths in candidates for counts in read_queue_counts(look, paths)), root),
+        admin.show(
+            queues_view((counts for paths in candidates for counts in read_queue_counts(admin, paths)), root),
             root,
         )
 
@@ -69,19 +69,19 @@ class WorkQueueCounts:
     dead: int | None = None
 
 
-def read_queue_counts(look: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueueCounts]:
+def read_queue_counts(admin: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueueCounts]:
     """Yield the counts for each of `paths` that is a work queue. This takes three round trips."""
     versions = {
         path: (json_object(data) or {}).get("v")
-        for path, (data, _) in read_nodes(look.client, paths, look.deadline).items()
+        for path, (data, _) in read_nodes(admin.client, paths, admin.deadline).items()
         if is_work_queue(data)
     }
     # Version 1 has no directories for priorities, and keeps each claim below its item.
     listings = read_each(
-        look.client, list_children, [f"{path}/items" for path in versions if versions[path] == 2]
+        admin.client, list_children, [f"{path}/items" for path in versions if versions[path] == 2]
     )
     child_names = {
-        items_path: reply_if_readable(reply, look.deadline) or [] for items_path, reply in listings
+        items_path: reply_if_readable(reply, admin.deadline) or [] for items_path, reply in listings
     }
     priority_paths = {
         items_path: [f"{items_path}/{name}" for name in child_names[items_path] if not parse_old(name)]
@@ -89,7 +89,7 @@ def read_queue_counts(look: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueue
     }
     directories = [f"{path}/{name}" for path in versions for name in sorted(ITEM_DIRECTORIES)]
     counts = _count_children(
-        look,
+        admin,
         [
             *directories,
             *(
@@ -118,20 +118,20 @@ def read_queue_counts(look: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueue
             yield WorkQueueCounts(path)
 
 
-def _count_children(look: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
+def _count_children(admin: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
     """
     Return the number of children of each znode, by path.
 
     A missing znode has 0. A znode that this client may not read is left out, and recorded as unreadable.
     """
     counts = {}
-    for path, reply in read_each(look.client, get_data, paths, are_small=True):
+    for path, reply in read_each(admin.client, get_data, paths, are_small=True):
         try:
-            counts[path] = reply_of(reply, look.deadline)[1].numChildren
+            counts[path] = reply_of(reply, admin.deadline)[1].numChildren
         except NoNodeError:
             counts[path] = 0
         except NoAuthError:
-            look.unreadable.append(path)
+            admin.unreadable.append(path)
     return counts
 
 

@@ -45,18 +45,18 @@ def sessions(settings: CliSettings, root: str, holding: bool, waiting: bool) -> 
     """
     require_zookeeper(settings)
     check_hosts(settings.hosts)
-    with open_zk_admin(settings) as look:
-        queues = iter_queues(look.client, root, look.deadline, look.unreadable)
+    with open_zk_admin(settings) as admin:
+        queues = iter_queues(admin.client, root, admin.deadline, admin.unreadable)
         members = [member for queue, _limit in queues for member in queue]
         # Only after reading the members, so that a client that has just connected is not shown as gone.
-        look.load_connections()
+        admin.load_connections()
         shown_sessions = [
             session
-            for session in gather(members, look.connections)
+            for session in gather(members, admin.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
         view = with_filter_hint(sessions_view(shown_sessions, root, clock.utc()))
-        if look.show(view, root) and not members and look.is_missing(root):
+        if admin.show(view, root) and not members and admin.is_missing(root):
             click.echo(f"{path_text(root)} does not exist", err=True)
 
 

@@ -34,8 +34,8 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
 
     The output has each place that was freed, even after an error.
     """
-    with open_for_action(settings) as look:
-        places = _places_under(look, root)
+    with open_for_action(settings) as admin:
+        places = _places_under(admin, root)
         if places and not is_agreed:
             for place in places:
                 click.echo(f"{path_text(parent(place.path))}: {place.holder}", err=True)
@@ -47,31 +47,31 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
         view = View(f"places under {path_text(root)}", _COLUMNS, freed_rows, empty_text="no place was freed")
         try:
             for path, places_of_path in groupby(places, lambda place: parent(place.path)):
-                freed_rows.extend(map(_entry, _free(look, path, list(places_of_path))))
+                freed_rows.extend(map(_entry, _free(admin, path, list(places_of_path))))
         except BaseException:
             say(f"freed {len(freed_rows)} of {len(places)} places: repeat this command")
             raise
         finally:
             render.show(view, settings.output)
-        look.report_unreadable()
-        return look.report_partial() or (
-            exit_codes.FAILED if look.unreadable or look.unreadable_znodes else exit_codes.OK
+        admin.report_unreadable()
+        return admin.report_partial() or (
+            exit_codes.FAILED if admin.unreadable or admin.unreadable_znodes else exit_codes.OK
         )
 
 
-def _places_under(look: BaseAdmin, root: str) -> list[PlaceRecord]:
+def _places_under(admin: BaseAdmin, root: str) -> list[PlaceRecord]:
     """
     Return the unexpired places at and below `root`, grouped by reservation.
 
     A listing may use this host's clock, so each reservation is read again with the server's time.
     """
     # `read_reservations` needs a finished walk through the locks, whose own results are discarded.
-    deque(look.locks(root, with_waiters=False), maxlen=0)
-    look.check_readable(root)
+    deque(admin.locks(root, with_waiters=False), maxlen=0)
+    admin.check_readable(root)
     places: list[PlaceRecord] = []
-    for path in sorted(set(map(parent, look.read_reservations(root).records))):
-        look.reset_deadline()
-        snapshot = reservation_store_for(look.store, path).read_records("renew", look.deadline)
+    for path in sorted(set(map(parent, admin.read_reservations(root).records))):
+        admin.reset_deadline()
+        snapshot = reservation_store_for(admin.store, path).read_records("renew", admin.deadline)
         # The record of a rate limit stays, so it must not stop this command if it is damaged.
         records = {
             record: stored for record, stored in snapshot.records.items() if not is_rate_record(record)
@@ -80,21 +80,21 @@ def _places_under(look: BaseAdmin, root: str) -> list[PlaceRecord]:
     return [place for place in places if not place.is_pause and not starter_of(place.holder)]
 
 
-def _free(look: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
+def _free(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
     """
     Delete these places of the reservation at `path`, and yield each place that was deleted before it expired.
 
     A place that is renewed meanwhile is tried again. A renewal keeps a record's name, which no later place has.
     """
-    store = reservation_store_for(look.store, path)
+    store = reservation_store_for(admin.store, path)
     while places:
-        look.reset_deadline()
-        snapshot = store.read_records("renew", look.deadline)
+        admin.reset_deadline()
+        snapshot = store.read_records("renew", admin.deadline)
         changed_places = []
         for place in places:
             if (stored := snapshot.records.get(place.path)) is not None:
-                look.reset_deadline()
-                if (now_ms := store.remove(place.path, stored, look.deadline)) is None:
+                admin.reset_deadline()
+                if (now_ms := store.remove(place.path, stored, admin.deadline)) is None:
                     changed_places.append(place)
                 elif not is_expired(stored, max(now_ms, snapshot.now_ms)):
                     yield place
