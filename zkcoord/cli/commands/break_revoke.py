@@ -154,19 +154,24 @@ def revoke(
         ]
         has_timed_out = wait and not then_break and remaining_holders
         if has_timed_out:
+            # Without a connection, nobody knows who holds the lock. `error_for` then returns another error.
             still_held = ZkCoordError()
             error = coordinator.error_for(still_held)
-            if error is not still_held:  # without a connection, nobody knows who holds the lock
+            if error is not still_held:
                 raise error
         outcomes = []
         remaining_set = set(remaining_holders)
         for holder in holders:
-            if holder not in remaining_set or (
-                then_break and not act_on_holder(operators.break_member, holder, remaining_holders)
-            ):
-                outcomes.append((holder, "given back"))
+            if holder not in remaining_set:
+                outcome = "given back"
+            elif then_break:
+                was_held = act_on_holder(operators.break_member, holder, remaining_holders)
+                outcome = "broken" if was_held else "given back"
+            elif wait:
+                outcome = "still holds"
             else:
-                outcomes.append((holder, "broken" if then_break else "still holds" if wait else "asked"))
+                outcome = "asked"
+            outcomes.append((holder, outcome))
         coordinator.notes.flush(settings.timeout)  # closing the connection waits only briefly for the history
     view = outcomes_view(outcomes, path, clock.utc())
     if has_timed_out:
@@ -294,15 +299,15 @@ def _ignored(holders: list[Member], wait_s: float) -> Summary:
     """Return the text below the table when `holders` still have the lock `wait_s` seconds after a revoke."""
     first_holder = holders[0]
     other_count = len(holders) - 1
-    sentences = [
-        f"Still held after {wait_s:g} s by {member_in_sentence(first_holder)}"
-        f"{f', and {other_count} more' if other_count else ''}."
-    ]
-    sentences.append("A holder keeps its lock if it does not listen for requests, or is still busy.")
+    others_text = f", and {other_count} more" if other_count else ""
+    sentences = (
+        f"Still held after {wait_s:g} s by {member_in_sentence(first_holder)}{others_text}.",
+        "A holder keeps its lock if it does not listen for requests, or is still busy.",
+    )
     hint = (
         f"stop that process, which may still be working, or take the lock away {views.UNLESS_IN_TRANSACTION}"
     )
-    return Summary(tuple(sentences), hint, views.command_for("break", first_holder))
+    return Summary(sentences, hint, views.command_for("break", first_holder))
 
 
 def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: datetime) -> View:
@@ -333,6 +338,6 @@ def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: dateti
     return View(
         f"holders of {path_text(path)}",
         columns,
-        [make_row(*holder_and_outcome) for holder_and_outcome in outcomes],
+        [make_row(holder, outcome) for holder, outcome in outcomes],
         plain_columns=plain_columns,
     )

@@ -137,7 +137,7 @@ def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[It
         shown_id = (
             repr(first_unknown) if re.fullmatch("[0-9a-f]{1,24}", first_unknown) else redact(first_unknown)
         )
-        others_text = f", nor with {len(unknown_ids) - 1} more of the ids" * (len(unknown_ids) > 1)
+        others_text = f", nor with {len(unknown_ids) - 1} more of the ids" if len(unknown_ids) > 1 else ""
         raise ConfigError(
             f"{path_text(path)} has no dead letter with the id {shown_id}{others_text}: nothing was done"
         )
@@ -191,17 +191,18 @@ def _change(admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str],
         )
         raise
     finally:
-        admin.show(
-            changes_view(changed_ids, outcome, path)
-        )  # only now, so that a closed pipe stops no change
-    if missed_count := len(entries) - len(changed_ids) + len(ids - {entry.id for entry in entries}):
+        # Print only now, so that a closed pipe stops no change.
+        admin.show(changes_view(changed_ids, outcome, path))
+    vanished_ids = ids - {entry.id for entry in entries}  # removed before this function listed them
+    missed_count = len(entries) - len(changed_ids) + len(vanished_ids)
+    if missed_count:
         say(f"not {outcome}: {_counted(missed_count)} that another client has removed or changed")
     return exit_codes.FAILED if missed_count else exit_codes.OK
 
 
 def _counted(count: int) -> str:
     """Return a text such as "1 dead letter" or "3 dead letters"."""
-    return f"{count} dead letter{'s' * (count != 1)}"
+    return "1 dead letter" if count == 1 else f"{count} dead letters"
 
 
 def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> View:
@@ -230,7 +231,7 @@ def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> Vi
     return View(
         title=f"dead letters of {path_text(path)}",
         columns=columns,
-        rows=(make_row(*entry_and_data) for entry_and_data in letters),
+        rows=(make_row(entry, data) for entry, data in letters),
         empty_text=f"no dead letters in {path_text(path)}",
     )
 

@@ -75,5 +75,5 @@ class UnusedDirectoryCounter:
             f" removes at most {_REMOVED_A_MINUTE / 60:.0f} a second. If their number keeps growing, raise"
             " -Dznode.container.maxPerMinute on all servers, or let keys share paths with stripe(). Those of"
             " kazoo's own locks are never removed: see zkcoord gc",
-            ", ".join(locations) + ", …" * (len(self._counts) > _NAMED),
+            ", ".join(locations) + (", …" if len(self._counts) > _NAMED else ""),
         )

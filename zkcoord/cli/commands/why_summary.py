@@ -139,9 +139,11 @@ def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
     caveat = "" if is_complete or link.possibly_waits_for else " among those that were read"
     if client.state == "alive":
         held_text = f"is alive and {held_text}"
-    thread_or_task = (
-        f"task {holder.task}" if holder.task else f"thread {holder.thread}" if holder.thread else ""
-    )
+    thread_or_task = ""
+    if holder.task:
+        thread_or_task = f"task {holder.task}"
+    elif holder.thread:
+        thread_or_task = f"thread {holder.thread}"
     if thread_or_task and not link.possibly_waits_for:  # other threads or tasks of its process may well wait
         return f"{held_text}; its {thread_or_task} {link.status_in_sentence}{caveat}"
     return f"{held_text}, and {link.status_in_sentence}{caveat}"
