@@ -1,8 +1,17 @@
 """
-Access control with the schemes world, auth, digest and ip.
+Access control in the embedded ZooKeeper server: logins, validation of ACLs, and permission checks.
 
-Source: ZooKeeper 3.8, ``PrepRequestProcessor.fixupACL``, ``ZooKeeperServer.checkACL``, and the authentication
-providers for digest and ip.
+A znode's ACL is a list of entries, each of which gives permission bits to one *id*. An id is a scheme and a name:
+
+- ``world:anyone`` matches every client.
+- ``digest:USER:HASH`` matches a client that has logged in with that user and password.
+- ``ip:ADDRESS`` or ``ip:ADDRESS/BITS`` matches a client with that IPv4 address, or in that network.
+- ``auth`` is never stored. In a request, it stands for all digest ids of the client that sends the request.
+
+A parameter `auth` that holds ids is the list of a connection's ids: its address, and its logins.
+
+Source: ZooKeeper 3.8, ``PrepRequestProcessor.fixupACL``, ``ZooKeeperServer.checkACL``, and the authentication providers
+for digest and ip.
 """
 
 import base64
@@ -21,8 +30,8 @@ READ_ONLY_ACL = (ACL(Perm.READ, ANYONE),)
 _NUMBER = re.compile(r"[+-]?[0-9]{1,10}")
 _IPV4_BITS = 32
 
-# Limits the ids that replace ``auth`` entries. Many ids times many entries would use up the memory, and a real server
-# could not read the transaction.
+# The maximum total length of the ids that replace the ``auth`` entries of one ACL. Many ids times many entries would
+# use up the memory, and a real server could not read the transaction.
 MAX_OWN_CHARS = 500_000
 
 
@@ -34,7 +43,9 @@ def digest_id(credentials: str) -> Id:
 
 def authenticate(scheme: str | None, auth: bytes | None, address: str) -> Id:
     """
-    Return the id that an auth packet adds to a connection.
+    Return the id that a login request (an auth packet) adds to a connection.
+
+    `auth` is ``user:password`` for the scheme ``digest``. The scheme ``ip`` uses the client's `address` instead.
 
     Raises:
         OperationError: authentication failed; the connection must be closed.
@@ -54,15 +65,15 @@ def fix_acl(acl: Iterable[ACL], auth: Sequence[Id]) -> tuple[ACL, ...]:
         OperationError: invalid ACL.
     """
     fixed: list[ACL] = []
-    own_chars = 0
+    expanded_chars = 0
     for entry in dict.fromkeys(acl):
         scheme, name = entry.id
         if scheme == "auth":
-            own = [ACL(entry.perms, id_) for id_ in auth if id_.scheme == "digest"]
-            own_chars += sum(len(id_.id or "") for _, id_ in own)
-            if not own or own_chars > MAX_OWN_CHARS:
+            expanded = [ACL(entry.perms, id_) for id_ in auth if id_.scheme == "digest"]
+            expanded_chars += sum(len(id_.id or "") for _, id_ in expanded)
+            if not expanded or expanded_chars > MAX_OWN_CHARS:
                 raise OperationError(Code.INVALID_ACL)
-            fixed += own
+            fixed += expanded
         elif entry.id == ANYONE or _is_valid(scheme, name):
             fixed.append(entry)
         else:
@@ -75,6 +86,7 @@ def fix_acl(acl: Iterable[ACL], auth: Sequence[Id]) -> tuple[ACL, ...]:
 
 
 def _is_valid(scheme: str | None, name: str | None) -> bool:
+    """Return whether the name is well-formed for the scheme ``digest`` or ``ip``; False for any other scheme."""
     if name is None:
         return False
     if scheme == "digest":
@@ -94,6 +106,7 @@ def _java_split(text: str) -> list[str]:
 
 
 def _ipv4(text: str) -> int | None:
+    """Return a dotted IPv4 address as a 32-bit number; None if the text is no such address."""
     parts = text.split(".")
     if len(parts) != 4 or not all(_NUMBER.fullmatch(part) for part in parts):
         return None
@@ -104,23 +117,27 @@ def _ipv4(text: str) -> int | None:
 
 
 def _prefix_bits(text: str) -> int | None:
+    """Return the prefix length that follows the slash in ``10.0.0.0/8``; None unless it is a number from 0 to 32."""
     if not _NUMBER.fullmatch(text) or not 0 <= int(text) <= _IPV4_BITS:
         return None
     return int(text)
 
 
-def _ip_matches(own: str, expression: str) -> bool:
+def _ip_matches(client_address: str, expression: str) -> bool:
+    """
+    Return whether a client's address matches an ACL's ``ADDRESS`` or ``ADDRESS/BITS``; False if either is invalid.
+    """
     address, slash, bits_text = expression.partition("/")
-    wanted = _ipv4(address)
-    mine = _ipv4(own)
+    network = _ipv4(address)
+    client_number = _ipv4(client_address)
     bits = _prefix_bits(bits_text) if slash else _IPV4_BITS
-    if wanted is None or mine is None or bits is None:
+    if network is None or client_number is None or bits is None:
         return False
-    return wanted >> (_IPV4_BITS - bits) == mine >> (_IPV4_BITS - bits)
+    return network >> (_IPV4_BITS - bits) == client_number >> (_IPV4_BITS - bits)
 
 
 def has_permission(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> bool:
-    """Whether an ACL gives at least one of the permission bits to at least one of the ids."""
+    """Return whether an ACL gives any of the bits in `perm` to any of the ids. An empty ACL allows everything."""
     if acl is OPEN_ACL or not acl:
         return True
     for entry in acl:
@@ -129,12 +146,12 @@ def has_permission(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> bool:
         if entry.id == ANYONE:
             return True
         scheme, name = entry.id
-        for own in auth:
-            if own.scheme != scheme:
+        for client_id in auth:
+            if client_id.scheme != scheme:
                 continue
-            if scheme == "digest" and own.id == name:
+            if scheme == "digest" and client_id.id == name:
                 return True
-            if scheme == "ip" and _ip_matches(own.id or "", name or ""):
+            if scheme == "ip" and _ip_matches(client_id.id or "", name or ""):
                 return True
     return False
 

@@ -1,4 +1,9 @@
-"""`CallQueue`: runs functions of other threads on the transport's thread."""
+"""
+`CallQueue`: lets other threads run functions on the one thread that serves the embedded server's sockets.
+
+That thread waits in a selector. A caller queues its function, wakes the thread by writing a byte to a socket pair, and
+waits for the result.
+"""
 
 import _thread
 import socket
@@ -21,7 +26,8 @@ class CallQueue:
         self._in.setblocking(False)
         self._out.setblocking(False)
         self._waiting: deque[Callable[[], None]] = deque()
-        # A profiler wraps `threading.Lock`, and Ctrl-C could leave that locked.
+        # Guards `is_closed`, so that no function is queued after `close`. It is a bare lock because a profiler wraps
+        # `threading.Lock`, and Ctrl-C could leave the wrapper locked.
         self._gate = _thread.allocate_lock()
         self.is_closed: bool = False
 
@@ -53,7 +59,7 @@ class CallQueue:
         self._wake()
 
     def run(self) -> None:
-        """Run the waiting functions."""
+        """Consume the wake-up bytes, and run all queued functions."""
         try:
             self._in.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -76,6 +82,7 @@ class CallQueue:
         self._out.close()
 
     def _wake(self) -> None:
+        """Make the socket readable, so that the selector of the serving thread returns."""
         try:
             self._out.send(b"!")
         except OSError:  # buffer full: a wake-up is already pending; closed: the thread has ended

@@ -9,7 +9,11 @@ from typing import Self
 
 
 class Op(IntEnum):
-    """The operation in a request's header, with ZooKeeper's name for it. Only a server uses those without a name."""
+    """
+    The number of an operation in a request's header.
+
+    `title` is ZooKeeper's name for the operation. It is empty for the numbers that only a server sends.
+    """
 
     title: str
 
@@ -54,7 +58,7 @@ class Op(IntEnum):
     CLOSE_SESSION = -11, "closeSession"
 
 
-#: The names of the operations, for fault rules, four-letter words and logs.
+#: The names of the operations, for the rules of simulated faults, monitoring commands and logs.
 OP_NAMES: dict[int, str] = {op: op.title for op in Op if op.title}
 
 
@@ -110,6 +114,7 @@ class Perm:
 #: The session state in watch events. A server never sends another one.
 SYNC_CONNECTED = 3
 
+#: A reply repeats the client's number for its request, the xid. Watch events and replies to pings have fixed xids.
 NOTIFICATION_XID = -1
 PING_XID = -2
 

@@ -1,5 +1,10 @@
 """
-Answers four-letter words, the plain-text commands for monitoring.
+The embedded ZooKeeper server's replies to four-letter words, the plain-text commands for monitoring.
+
+A client sends a word, such as ``ruok``, as the first four bytes of a connection, where other clients send the length of
+their first message (a *frame*). The replies have the real server's format, since tools parse them. Their values come
+from the *engine*, which holds the server's znodes, sessions and connections. A `link` is the engine's record of one
+connection.
 
 Source: ZooKeeper 3.8, package ``server.command``. ``cons`` and ``mntr`` omit values of the JVM.
 """
@@ -42,7 +47,7 @@ class ServerInfo:
 
 
 def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> str | None:
-    """Answer the first four bytes of a connection; None if they are no known word, but the length of a frame."""
+    """Return the reply to a connection's first four bytes; None if they are no known word, and so a frame's length."""
     links = engine.connections
     watches = engine.replica.watches.data  # like the real server, wchs, wchc and wchp only show data watches
     match word:
@@ -75,7 +80,8 @@ def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> s
         case b"wchp":
             by_path = watches.by_path.items()
             groups = [
-                _group(path, [f"0x{links[each].session_id:x}" for each in found]) for path, found in by_path
+                _group(path, [f"0x{links[number].session_id:x}" for number in watchers])
+                for path, watchers in by_path
             ]
             return "".join(groups) + "\n"
         case b"envi":
@@ -89,10 +95,12 @@ def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> s
 
 
 def _group(title: str, lines: Iterable[str]) -> str:
+    """Return a title line, followed by the lines, each indented by a tab."""
     return f"{title}\n" + "".join(f"\t{line}\n" for line in lines)
 
 
 def _statistics(engine: ServerEngine) -> str:
+    """Return the server's counters, as ``srvr`` and ``stat`` show them."""
     tree = engine.replica.tree
     return (
         "Latency min/avg/max: 0/0.0/0\n"
@@ -102,6 +110,7 @@ def _statistics(engine: ServerEngine) -> str:
 
 
 def _client(link: ServerConnection, is_brief: bool) -> str:
+    """Return one connection's line: brief for ``stat``, or with its session and latest request for ``cons``."""
     has_session = int(link.session_id != 0)
     text = f" /{link.address}:{link.port}[{has_session}](queued=0,recved={link.received},sent={link.sent}"
     if not is_brief and has_session:
@@ -115,6 +124,7 @@ def _client(link: ServerConnection, is_brief: bool) -> str:
 
 
 def _conf(engine: ServerEngine, info: ServerInfo) -> str:
+    """Return the reply to ``conf``: the server's settings."""
     settings = engine.settings
     data = info.data or "(in memory)"
     return (
@@ -126,6 +136,7 @@ def _conf(engine: ServerEngine, info: ServerInfo) -> str:
 
 
 def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
+    """Return the reply to ``mntr``: one metric on each line."""
     tree = engine.replica.tree
     watches = engine.replica.watches
     values: dict[str, object] = {
@@ -150,6 +161,7 @@ def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
 
 
 def _dump(engine: ServerEngine) -> str:
+    """Return the reply to ``dump``: the sessions by time of expiry, their ephemeral nodes, and the connections."""
     by_due = engine.sessions.ids_by_expiry()
     ephemerals = engine.replica.tree.ephemerals
     text = f"SessionTracker dump:\nSession Sets ({len(by_due)})/({len(engine.sessions.sessions)}):\n"

@@ -1,8 +1,14 @@
 """
-`Journal`: writes transactions to the log, and starts a second process for snapshots.
+`Journal`: writes the embedded ZooKeeper server's transactions to disk, and starts a second process for snapshots.
 
-All transactions that wait together share one sync. The log reserves space in advance by writing zeros. So a full disk
-is noticed before a transaction needs the space, and a sync is faster because the file size does not change.
+A *transaction* is one write, and its *zxid* is its number in the order of all writes. The *log* is a series of files
+with the transactions, each named after its first zxid. A *snapshot* is a file with all data as of some zxid, so that a
+start only has to replay the later transactions. The *engine*, which handles requests, appends transactions. The
+*transport*, which serves the sockets, syncs them before it sends replies.
+
+All transactions that wait together share one sync, and form a *batch*. The log reserves space in advance by writing
+zeros. So a full disk is noticed before a transaction needs the space, and a sync is faster because the file size does
+not change.
 """
 
 import errno
@@ -30,16 +36,21 @@ from zkcoord.server.state import ServerState
 from zkcoord.server.transactions import Change, JournalError, Transaction, needs_space
 from zkcoord.server.txn_log import encode_entry, encode_file_header
 
-# Replaying a transaction takes about 25 µs, so this many add half a second to a start.
+# Transactions between snapshots. Replaying one takes about 25 µs, so this many add half a second to a start.
 SNAPSHOT_EVERY = 25_000
+#: A log file of this size also triggers a snapshot.
 SNAPSHOT_EVERY_BYTES = 64 * 1024 * 1024
+#: Space is reserved in steps of this size, plus the journal's minimum.
 STEP_BYTES = 4 * 1024 * 1024
 # Reserved for about 15,000 deletes and ends of sessions, so that clients can still free space on a full disk.
 RESERVE_BYTES = 1024 * 1024
-# With less space than this, these are rejected too.
+# With less reserved space than this, deletes and ends of sessions are rejected too.
 LAST_BYTES = 64 * 1024
+#: The errors that mean that the disk is full.
 FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+#: Seconds before the next attempt to reserve space on a full disk.
 RETRY_S = 1.0
+#: Seconds before the next attempt to start a snapshot, after an error.
 SNAPSHOT_RETRY_S = 30.0
 
 
@@ -58,20 +69,21 @@ class Journal:
     """
 
     def __init__(self, root: Path, max_entry_bytes: int) -> None:
+        # The minimum of unused space that a create or change needs.
         self._reserve = RESERVE_BYTES + max_entry_bytes
-        self._step = STEP_BYTES + self._reserve
-        self._buffer = bytearray()
-        self._fd = -1
-        self._end = 0
-        self._size = 0
-        self._batch = 0
-        self._count = 0
-        self._zxid = 0
+        self._step = STEP_BYTES + self._reserve  # how many bytes to reserve at a time
+        self._buffer = bytearray()  # entries that wait for the next sync
+        self._fd = -1  # the open log file; -1 = none
+        self._end = 0  # where its last synced entry ends
+        self._size = 0  # its size, with the reserved space
+        self._batch = 0  # the number of the batch in the buffer
+        self._count = 0  # transactions since the last snapshot
+        self._zxid = 0  # the zxid of the last transaction
         self._is_full = False
-        self._retry_at = 0.0
-        self._snapshot_at = 0.0
-        self._snapshots: subprocess.Popen[bytes] | None = None
-        self._folder, self._lock = open_folder(root)
+        self._retry_at = 0.0  # when to try again to reserve space
+        self._snapshot_at = 0.0  # no snapshot starts before this time
+        self._snapshots: subprocess.Popen[bytes] | None = None  # the process for the latest snapshot
+        self._folder, self._lock = open_folder(root)  # `_lock` is the descriptor of the lock file
         self._path = self._folder  # `load` sets the log's path
 
     def load(self, zxid: int = 0) -> ServerState:
@@ -79,7 +91,7 @@ class Journal:
         Return the data in the folder, and open the log for the next transaction.
 
         Args:
-            zxid: of the last transaction, if the folder is new.
+            zxid: the zxid after which to begin if the folder is new; otherwise ignored.
 
         Raises:
             ConfigError: a file is damaged, or there is no space for a log.
@@ -87,8 +99,8 @@ class Journal:
         loaded = load(self._folder)
         if not numbered_files(self._folder, "snapshot"):
             loaded.state.tree.last_zxid = zxid
-            for _, empty in numbered_files(self._folder, "log"):  # of a first start that was killed
-                empty.unlink()
+            for _, empty_log in numbered_files(self._folder, "log"):  # left by a first start that was killed
+                empty_log.unlink()
             (self._folder / f"log.{zxid + 1:x}").touch(0o600)  # `load` rejects a snapshot without a log
             write_snapshot(self._folder, loaded.state)  # a real server rejects logs without a snapshot
         purge(self._folder, loaded.snapshot_zxid)
@@ -103,7 +115,11 @@ class Journal:
     # --- for the engine --------------------------------------------------------------------------------------------
 
     def has_space(self, change: Change) -> bool:
-        """Whether there is space for a change. If the disk is full, only deletes and ends of sessions are accepted."""
+        """
+        Return whether there is space for a change, after reserving more if little is left.
+
+        If the disk is full, creates and updates are refused first. Deletes and ends of sessions may use the reserve.
+        """
         if self._room() < self._reserve and time.monotonic() >= self._retry_at:
             self.sync()
             self._reserve_room()
@@ -126,7 +142,7 @@ class Journal:
 
     def sync(self) -> None:
         """
-        Write all buffered transactions to the disk.
+        Write all buffered transactions to the disk, and start a snapshot if one is due.
 
         Raises:
             JournalError: they may or may not be on the disk. Do not try again: a later sync could succeed without them.
@@ -136,12 +152,12 @@ class Journal:
         try:
             _write(self._fd, self._buffer, self._end)
             sync_file(self._fd)
-            is_there = os.path.samestat(os.fstat(self._fd), os.stat(self._path))
+            is_log_in_place = os.path.samestat(os.fstat(self._fd), os.stat(self._path))
         except FileNotFoundError:
-            is_there = False
+            is_log_in_place = False
         except OSError as error:
             raise JournalError(f"cannot write to {self._folder}: {error.strerror}") from error
-        if not is_there:
+        if not is_log_in_place:
             raise JournalError(f"cannot write to {self._folder}: the log was moved or deleted")
         self._end += len(self._buffer)
         # With the ACL scheme "auth", an entry can outgrow the reserved space. The next zeros must not overwrite it.
@@ -178,12 +194,13 @@ class Journal:
     # --- files -----------------------------------------------------------------------------------------------------
 
     def _room(self) -> int:
+        """Return how many reserved bytes are left after the synced and the buffered entries."""
         return self._size - self._end - len(self._buffer)
 
     def _open_new(self) -> bool:
         """Start a new log file with the next transaction; False if the disk is full."""
         path = self._folder / f"log.{self._zxid + 1:x}"
-        was_there = path.exists()
+        did_exist = path.exists()
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         header = encode_file_header(file_identity(os.fstat(fd)))
         is_ready = False
@@ -197,7 +214,7 @@ class Journal:
         finally:
             if not is_ready:  # the old log continues, so no later one may exist
                 os.close(fd)
-                if was_there:  # it may be the only one
+                if did_exist:  # keep the file, since it may be the only log
                     os.truncate(path, 0)
                 else:
                     path.unlink()
@@ -210,13 +227,13 @@ class Journal:
         self._batch = 1
         return True
 
-    def _continue(self, last: LastLog) -> None:
+    def _continue(self, last_log: LastLog) -> None:
         """Continue the last log file, with the space that it has reserved."""
-        self._fd = os.open(last.path, os.O_RDWR)
-        self._path = last.path
+        self._fd = os.open(last_log.path, os.O_RDWR)
+        self._path = last_log.path
         self._size = os.fstat(self._fd).st_size
-        self._end = last.end
-        self._batch = last.batch + 1
+        self._end = last_log.end
+        self._batch = last_log.batch + 1
         # Clients will see these transactions, but after a crash or a failed sync they may only be in the cache. Write
         # them again, since a sync alone might skip them.
         _write(self._fd, os.pread(self._fd, self._end, 0), 0)
@@ -227,12 +244,16 @@ class Journal:
         self._extend(self._fd, bytes(self._step), self._size)
         self._size = os.fstat(self._fd).st_size
 
-    def _extend(self, fd: int, data: bytes, at: int) -> bool:
-        """Extend a file; False if the disk is full, or was in the last second."""
+    def _extend(self, fd: int, data: bytes, offset: int) -> bool:
+        """
+        Write data at an offset of a file, and sync it; False if the disk is full, or was in the last second.
+
+        Raises JournalError after any other error.
+        """
         if time.monotonic() < self._retry_at:
             return False
         try:
-            _write(fd, data, at)
+            _write(fd, data, offset)
             os.fsync(fd)
         except OSError as error:
             if error.errno not in FULL:
@@ -242,7 +263,12 @@ class Journal:
         return True
 
     def _start_snapshot(self) -> None:
-        """Start a new log file, and a process that writes a snapshot of everything before it."""
+        """
+        Start a new log file, and a process that writes a snapshot of everything before it.
+
+        Nothing starts while the previous process runs, or if the disk is full. If the previous process has succeeded,
+        first delete the files that are no longer needed.
+        """
         if self._snapshots is not None:
             code = self._snapshots.poll()
             if code is None:
@@ -270,11 +296,11 @@ def compact(folder: Path, zxid: int) -> subprocess.Popen[bytes]:
 
 def _write(fd: int, data: bytes | bytearray, at: int) -> None:
     """Write all of the data, or raise OSError."""
-    rest = memoryview(data)
+    unwritten = memoryview(data)
     try:
-        while rest:
-            written = os.pwrite(fd, rest, at)
-            rest = rest[written:]
+        while unwritten:
+            written = os.pwrite(fd, unwritten, at)
+            unwritten = unwritten[written:]
             at = at + written
     finally:
-        rest.release()
+        unwritten.release()

@@ -1,4 +1,11 @@
-"""`ClientSocket`: the socket and the buffers of one client connection."""
+"""
+`ClientSocket`: the socket and the buffers of one client's connection to the embedded ZooKeeper server.
+
+The server's *transport* is one thread that serves all these sockets with a selector. It passes requests to the
+*engine*, which has the server's logic and returns replies. A *frame* is one message, preceded by its length. A *fault*
+is a network problem that a test simulates with a `Rule`, such as a delay, or a stall, which lasts until the rule is
+removed.
+"""
 
 import errno
 import selectors
@@ -18,7 +25,12 @@ OUT_OF_RESOURCES_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOM
 
 
 def accept(listener: socket.socket, tls: ssl.SSLContext | None) -> tuple[socket.socket, Any]:
-    """Return a client's non-blocking socket and address; raises OSError or ValueError if it has disconnected."""
+    """
+    Accept a connection, and return its non-blocking socket and the client's address.
+
+    Raises OSError if no client is waiting or resources are lacking, and OSError or ValueError if the client has
+    disconnected.
+    """
     sock, address = listener.accept()
     try:
         sock.setblocking(False)
@@ -33,7 +45,15 @@ def accept(listener: socket.socket, tls: ssl.SSLContext | None) -> tuple[socket.
 
 @dataclass(slots=True, eq=False)
 class ClientSocket:
-    """The socket and the buffers of one client connection."""
+    """
+    The socket and the buffers of one client connection.
+
+    Attributes:
+        number: the connection's id, by which the engine knows it.
+        inbox: bytes that were received and not yet handled.
+        outbox: bytes that wait to be sent.
+        mask: the events for which the socket is registered with the selector; 0 if it is not registered.
+    """
 
     number: int
     sock: socket.socket
@@ -43,14 +63,15 @@ class ClientSocket:
     received_at: float = 0.0  # when the latest bytes of the inbox arrived
     mask: int = selectors.EVENT_READ
     is_connected: bool = False  # the connect request has arrived
-    expects_read_only_flag: bool = True  # the client expects readOnly in the reply
+    # The client expects the byte readOnly in the reply to its connect request.
+    expects_read_only_flag: bool = True
     is_closing: bool = False  # close once the outbox is empty
     is_paused: bool = False  # do not handle requests until the client has read its replies
-    is_silenced: bool = False  # by a fault rule for whole connections
+    is_silenced: bool = False  # a fault stalls the whole connection, so nothing is sent
     delayed_by: Rule | None = None  # this fault delays or stalls the next request
-    delayed_until: float = 0.0  # for a delay
-    skip_rules: bool = False  # the first frame was delayed already: handle it now
-    sliced_by: Rule | None = None
+    delayed_until: float = 0.0  # when a delay ends
+    skip_rules: bool = False  # the first frame in the inbox was delayed already: handle it now
+    sliced_by: Rule | None = None  # this fault sends the outbox in small pieces
 
     @property
     def is_delayed(self) -> bool:
@@ -66,14 +87,19 @@ class ClientSocket:
         """Return an output of the engine as a frame for this client."""
         if isinstance(output, Reply):
             return encode_reply(output.xid, output.zxid, output.error, output.record)
-        answer = encode(output.response)
-        return frame(answer + b"\0" if self.expects_read_only_flag else answer)  # readOnly = false
+        response = encode(output.response)
+        return frame(response + b"\0" if self.expects_read_only_flag else response)  # readOnly = false
 
     def drain(self) -> None:
-        """Send the outbox. If this raises one of NOT_NOW, the rest stays there; other errors are a lost connection."""
+        """
+        Send the outbox, or only its next piece if a fault slices the output.
+
+        If this raises one of `WOULD_BLOCK_ERRORS`, the unsent bytes stay in the outbox. Any other error means that the
+        connection is lost.
+        """
         outbox = self.outbox
         if self.sliced_by is not None:
-            if outbox:  # one piece for each turn of the loop
+            if outbox:  # one piece in each iteration of the transport's loop
                 sent = self.sock.send(outbox[: self.sliced_by.slice_bytes])
                 del outbox[:sent]
             return

@@ -1,8 +1,14 @@
 """
-Checks a write and turns it into a transaction, as an ensemble's leader does.
+Checks a write request to the embedded ZooKeeper server, and turns it into a *change*, as an ensemble's leader does.
 
-The tree does not change here. Each operation of a multi sees the effect of the earlier ones through an `Overlay`. The
-checks run in the same order as in the real server, since the first that fails decides which error the client gets.
+A change says exactly what to do to the tree of znodes, or is `Failed` with the error for the client. The tree does not
+change here: the caller gives the change a number, which makes it a *transaction*, and applies it.
+
+A *multi* is a request with several operations, which succeed or fail together. Each of them sees the effect of the
+earlier ones through an `Overlay`. The checks run in the same order as in the real server, since the first that fails
+decides which error the client gets.
+
+The server itself deletes a *container* after its last child, and a childless *TTL node* after its time to live.
 
 Source: ZooKeeper 3.8, ``PrepRequestProcessor.pRequest2Txn``, ``PathUtils.validatePath``.
 """
@@ -46,7 +52,7 @@ WRITES = TRANSACTION_OPS | {Op.SET_ACL, Op.MULTI, Op.RECONFIG, Op.DELETE_CONTAIN
 
 ANY_VERSION = -1
 
-# CreateMode's flags.
+# The ``flags`` of a create request (ZooKeeper's CreateMode). Only the first two can be combined.
 EPHEMERAL = 1
 SEQUENTIAL = 2
 CONTAINER = 4
@@ -56,12 +62,21 @@ TTL_SEQUENTIAL = 6
 #: Nodes that clients cannot delete.
 SPECIAL_PATHS = frozenset({"/", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"})
 
-# Java checks UTF-16, where characters above U+FFFF are surrogates, which it rejects.
+# Matches a forbidden character, an empty name, and the names "." and "..". Java checks UTF-16, where characters above
+# U+FFFF are surrogates, which it rejects.
 _BAD_PATH = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]|//|/\\.\\.?(?:/|$)")
 
 
 class NodeView(NamedTuple):
-    """The properties of a node that the checks use."""
+    """
+    The properties of a node that the checks use.
+
+    Attributes:
+        version: the version of its data.
+        cversion: how many children were ever created, which is the next sequence number.
+        aversion: the version of its ACL.
+        owner: the session id of an ephemeral node, or the mark of a container or TTL node; otherwise 0.
+    """
 
     version: int
     cversion: int
@@ -79,6 +94,7 @@ class Overlay:
         self.changed: dict[str, NodeView | None] = {}
 
     def find(self, path: str) -> NodeView | None:
+        """Return a node's properties; None if it does not exist, or an earlier operation has deleted it."""
         if path in self.changed:
             return self.changed[path]
         node = self._tree.find(path)
@@ -88,10 +104,10 @@ class Overlay:
 
     def view(self, path: str) -> NodeView:
         """Return a node's properties; raises OperationError if it does not exist."""
-        found = self.find(path)
-        if found is None:
+        node = self.find(path)
+        if node is None:
             raise OperationError(Code.NO_NODE)
-        return found
+        return node
 
 
 def prepare(tree: DataTree, op: int, body: Record | None, client: ServerConnection) -> Change:
@@ -107,7 +123,7 @@ def prepare(tree: DataTree, op: int, body: Record | None, client: ServerConnecti
 
 
 def prepare_reap(tree: DataTree, path: str) -> Change:
-    """Return the deletion of a container or TTL node; `Failed` if it is gone or has children again."""
+    """Return the change by which the server deletes a container or TTL node; `Failed` if it is gone or has children."""
     node = tree.find(path)
     if node is None:
         return Failed(Code.NO_NODE)
@@ -115,14 +131,20 @@ def prepare_reap(tree: DataTree, path: str) -> Change:
 
 
 def _prepare_multi(tree: DataTree, request: MultiRequest, client: ServerConnection) -> Change:
+    """
+    Check the operations of a multi in order, and return a `Multi` with one change for each.
+
+    If an operation is rejected, all changes are `Failed`: earlier ones with the code OK, that operation with its error,
+    and later ones with RUNTIME_INCONSISTENCY. A malformed multi gives a single `Failed` instead.
+    """
     overlay = Overlay(tree)
     changes: list[NodeChange] = []
-    failed_at: int | None = None
-    acl_bytes = 0  # a short `auth` entry stands for all ids of the client
+    failed_index: int | None = None
+    acl_bytes = 0  # is limited, since a short `auth` entry expands to all logins of the client
     for index, operation in enumerate(request.operations):
         if operation.op in READ_OPS:
             return Failed(Code.MARSHALLING_ERROR)
-        if failed_at is not None:
+        if failed_index is not None:
             changes.append(Failed(Code.RUNTIME_INCONSISTENCY))
             continue
         try:
@@ -136,20 +158,21 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: ServerConnecti
         except OperationError as error:
             if error.code == Code.MARSHALLING_ERROR:
                 return Failed(error.code)
-            failed_at = index
+            failed_index = index
             changes.append(Failed(error.code))
-    if failed_at is not None:
+    if failed_index is not None:
         # Code 0 marks the successful operations as rolled back.
-        changes[:failed_at] = [Failed(Code.OK)] * failed_at
+        changes[:failed_index] = [Failed(Code.OK)] * failed_index
     return Multi(tuple(changes))
 
 
 def _as_in_multi(operation: SubRequest) -> tuple[int, Record]:
     """
-    Return the operation that a multi really runs.
+    Return the number and body of the operation that a multi really runs for one of its parts.
 
-    For creates, the flags decide and not the operation's number: 3.8.0 treats create2 like create. (From 3.8.2 on, the
-    reply to create2 has a Stat: ZOOKEEPER-4026.)
+    For creates, the flags decide and not the operation's number: ZooKeeper 3.8.0 treats create2 like create. (From
+    3.8.2 on, the reply to create2 has a Stat: ZOOKEEPER-4026.) Raises OperationError if the flags request a TTL node,
+    but the body has no time to live.
     """
     op, body = operation
     if isinstance(body, CreateTTLRequest):
@@ -164,7 +187,7 @@ def _as_in_multi(operation: SubRequest) -> tuple[int, Record]:
 
 
 def _check(overlay: Overlay, op: int, body: Record, client: ServerConnection) -> NodeChange:
-    """Check one operation and apply it to the overlay; raises OperationError if it is rejected."""
+    """Check one operation, record it in the overlay, and return its change; raises OperationError if it is rejected."""
     match op, body:
         case _, CreateRequest() | CreateTTLRequest():
             return _check_create(overlay, op, body, client)
@@ -208,6 +231,11 @@ def _check(overlay: Overlay, op: int, body: Record, client: ServerConnection) ->
 def _check_create(
     overlay: Overlay, op: int, body: CreateRequest | CreateTTLRequest, client: ServerConnection
 ) -> NodeChange:
+    """
+    Check a create of any kind, record the node in the overlay, and return the change.
+
+    A sequential node gets its number here. Raises OperationError if the create is rejected.
+    """
     flags = body.flags
     if not 0 <= flags <= TTL_SEQUENTIAL:
         raise OperationError(Code.BAD_ARGUMENTS)
@@ -244,6 +272,7 @@ def _check_create(
 
 
 def _next_version(current: int, expected: int) -> int:
+    """Return the version after a write; raises OperationError unless the client expects the current one, or any."""
     if expected not in (ANY_VERSION, current):
         raise OperationError(Code.BAD_VERSION)
     return wrap_int(current + 1)
@@ -256,7 +285,11 @@ def check_path(path: str) -> None:
 
 
 def _parent_of(path: str) -> str:
-    """Return the part before the last slash, which is "" for a child of the root."""
+    """
+    Return the part before the last slash, which is "" for a child of the root.
+
+    Raises OperationError if the path has no slash, or has a null character.
+    """
     slash = path.rfind("/")
     if slash == -1 or "\0" in path:
         raise OperationError(Code.BAD_ARGUMENTS)

@@ -1,5 +1,13 @@
 """
-The records of ZooKeeper's client protocol.
+The records of ZooKeeper's client protocol: the headers and bodies of requests and replies.
+
+A *record* is a NamedTuple whose fields are sent in order. Each annotation, such as `Int` or `Text`, says how the module
+`wire` encodes the field. Operations with the same fields share one class. These terms recur:
+
+- An *xid* is the client's number for a request, which the reply repeats.
+- A *zxid* is the server's number for a write. It grows with each write.
+- A *multi* is a request with several operations, which succeed or fail together.
+- A ``version`` in a request is the version that the znode must have; -1 accepts any.
 
 Source: ZooKeeper 3.8, ``zookeeper.jute`` (modules data and proto).
 """
@@ -24,7 +32,18 @@ class ACL(NamedTuple):
 
 
 class Stat(NamedTuple):
-    """The metadata of a znode, as clients see it."""
+    """
+    The metadata of a znode, as clients see it.
+
+    Attributes:
+        czxid: the zxid of the znode's creation.
+        mzxid: the zxid of the last change of its data.
+        version: how often its data was changed.
+        cversion: how often a child was created or deleted.
+        aversion: how often its ACL was changed.
+        ephemeral_owner: the id of the session that owns an ephemeral znode; otherwise 0.
+        pzxid: the zxid of the last change of its list of children.
+    """
 
     czxid: Long
     mzxid: Long
@@ -40,7 +59,7 @@ class Stat(NamedTuple):
 
 
 class ClientInfo(NamedTuple):
-    """One item of the reply to whoAmI."""
+    """One of the client's ids in the reply to whoAmI."""
 
     auth_scheme: NullableText
     user: NullableText
@@ -50,24 +69,34 @@ class ClientInfo(NamedTuple):
 
 
 class RequestHeader(NamedTuple):
+    """Precedes the body of each request except the connect request. `op` is the number of the operation."""
+
     xid: Int
     op: Int
 
 
 class ReplyHeader(NamedTuple):
+    """Precedes the body of a reply or watch event. `error` is 0 after a success."""
+
     xid: Int
     zxid: Long
     error: Int
 
 
 class MultiHeader(NamedTuple):
+    """Precedes each operation or result in a multi. A header with `done` set ends the list."""
+
     op: Int
     done: Bool
     error: Int
 
 
 class ConnectRequest(NamedTuple):
-    """The first frame of a connection. A byte ``readOnly`` may follow; old clients omit it."""
+    """
+    The first message on a connection. Session id 0 requests a new session; any other id resumes that session.
+
+    A byte ``readOnly`` may follow; old clients omit it.
+    """
 
     protocol_version: Int
     last_zxid_seen: Long
@@ -77,7 +106,7 @@ class ConnectRequest(NamedTuple):
 
 
 class ConnectResponse(NamedTuple):
-    """The reply. Session id 0 and timeout 0 mean that the session has expired."""
+    """The reply to a `ConnectRequest`. Session id 0 and timeout 0 mean that the session has expired."""
 
     protocol_version: Int
     timeout_ms: Int
@@ -89,18 +118,22 @@ class ConnectResponse(NamedTuple):
 
 
 class AuthPacket(NamedTuple):
+    """A login. `auth` holds the credentials, such as ``user:password`` for the scheme ``digest``."""
+
     type: Int
     scheme: NullableText
     auth: Buffer
 
 
 class SaslToken(NamedTuple):
-    """Request and reply."""
+    """The body of both the request and the reply in a SASL login."""
 
     token: Buffer
 
 
 class CreateRequest(NamedTuple):
+    """The body of create, create2 and createContainer. `flags` is the kind of znode, such as 1 for ephemeral."""
+
     path: Text
     data: Buffer
     acl: tuple[ACL, ...]
@@ -108,6 +141,8 @@ class CreateRequest(NamedTuple):
 
 
 class CreateTTLRequest(NamedTuple):
+    """The body of createTTL, for a znode that is deleted once it is childless and was not changed for `ttl_ms`."""
+
     path: Text
     data: Buffer
     acl: tuple[ACL, ...]
@@ -116,7 +151,7 @@ class CreateTTLRequest(NamedTuple):
 
 
 class PathVersionRequest(NamedTuple):
-    """delete and check."""
+    """The body of delete and of check, which only compares the version."""
 
     path: Text
     version: Int
@@ -135,26 +170,26 @@ class SetACLRequest(NamedTuple):
 
 
 class PathWatchRequest(NamedTuple):
-    """exists, getData, getChildren, getChildren2."""
+    """The body of exists, getData, getChildren and getChildren2. `watch` says whether to set a watch."""
 
     path: Text
     watch: Bool
 
 
 class PathRequest(NamedTuple):
-    """getACL and getAllChildrenNumber."""
+    """The body of getACL and getAllChildrenNumber."""
 
     path: Text
 
 
 class NullablePathRequest(NamedTuple):
-    """sync and getEphemerals, which also accept null."""
+    """The body of sync and getEphemerals, which also accept null as the path."""
 
     path: NullableText
 
 
 class PathTypeRequest(NamedTuple):
-    """addWatch (a mode), checkWatches and removeWatches (a watcher type)."""
+    """The body of addWatch, where `type` is a watch mode, and of checkWatches and removeWatches (a watcher type)."""
 
     path: Text
     type: Int
@@ -178,6 +213,8 @@ class SetWatchesRequest(NamedTuple):
 
 
 class SetWatches2Request(NamedTuple):
+    """The watches of a reconnected client: the fields of `SetWatchesRequest`, and the paths of addWatch by mode."""
+
     relative_zxid: Long
     data: tuple[Text, ...]
     exist: tuple[Text, ...]
@@ -187,6 +224,8 @@ class SetWatches2Request(NamedTuple):
 
 
 class ReconfigRequest(NamedTuple):
+    """A request to change the servers of an ensemble. This server always rejects it."""
+
     joining: NullableText
     leaving: NullableText
     members: NullableText
@@ -197,20 +236,20 @@ class ReconfigRequest(NamedTuple):
 
 
 class PathResponse(NamedTuple):
-    """create and sync."""
+    """The reply to create and sync."""
 
     path: NullableText
 
 
 class Create2Response(NamedTuple):
-    """create2, createContainer, createTTL."""
+    """The reply to create2, createContainer and createTTL."""
 
     path: NullableText
     stat: Stat
 
 
 class StatResponse(NamedTuple):
-    """exists, setData, setACL."""
+    """The reply to exists, setData and setACL."""
 
     stat: Stat
 
@@ -226,7 +265,7 @@ class GetACLResponse(NamedTuple):
 
 
 class TextsResponse(NamedTuple):
-    """getChildren and getEphemerals."""
+    """The reply to getChildren (names) and getEphemerals (paths)."""
 
     texts: tuple[Text, ...]
 
@@ -237,7 +276,7 @@ class GetChildren2Response(NamedTuple):
 
 
 class IntResponse(NamedTuple):
-    """getAllChildrenNumber (the number), addWatch (an error code), and an error in a multi."""
+    """The reply to getAllChildrenNumber (the number) and addWatch (an error code), and an error in a multi."""
 
     value: Int
 
@@ -247,6 +286,8 @@ class WhoAmIResponse(NamedTuple):
 
 
 class WatcherEvent(NamedTuple):
+    """The body of a watch event: what has happened to the znode at `path`, and the state of the session."""
+
     type: Int
     state: Int
     path: NullableText

@@ -1,8 +1,11 @@
 """
-`Replica`: one server's copy of the data. It answers reads and holds the watches of the server's clients.
+`Replica`: one ZooKeeper server's copy of the znodes. It answers reads and holds the watches of the server's clients.
 
-An engine has one replica. A simulation of an ensemble has several, and may apply the leader's transactions late. Then
-clients may see old data, but they still get watch events before the new data.
+Writes arrive as *transactions*, which the leader has already checked. A *record* is the body of a request or reply, as
+a NamedTuple. A *multi* is a request with several writes, and a *multiRead* one with several reads.
+
+The embedded server has one replica. A simulation of an ensemble has several, and may apply the leader's transactions
+late. Then clients may see old data, but they still get watch events before the new data.
 
 Source: ZooKeeper 3.8, ``FinalRequestProcessor``.
 """
@@ -61,10 +64,13 @@ class Replica:
 
     def read(self, op: int, body: Record | None, client: ServerConnection) -> Record | None:
         """
-        Return the record of the reply to a read; None if the reply is only a header.
+        Handle a request that changes no znode, and add or remove the watches that it names.
+
+        Returns:
+            The record of the reply; None if the reply is only a header.
 
         Raises:
-            OperationError: the code for the reply.
+            OperationError: the request is rejected, unknown, or malformed (`body` is None). It has the reply's code.
         """
         tree = self.tree
         watches = self.watches
@@ -117,10 +123,10 @@ class Replica:
                 watches.add(path, watcher, _member(WatchMode, type_))
                 return IntResponse(Code.OK)
             case Op.CHECK_WATCHES, PathTypeRequest(path, type_):
-                kind = _member(WatcherType, type_)
+                watcher_type = _member(WatcherType, type_)
                 if path and "/" not in path:
                     raise OperationError(Code.MARSHALLING_ERROR)
-                if not watches.contains(path, kind):
+                if not watches.contains(path, watcher_type):
                     raise OperationError(Code.NO_WATCHER)
                 return None
             case Op.REMOVE_WATCHES, PathTypeRequest(path, type_):
@@ -130,7 +136,12 @@ class Replica:
         raise OperationError(Code.UNIMPLEMENTED)
 
     def _read_parts(self, parts: Iterable[SubRequest], client: ServerConnection) -> MultiResponse:
-        """Handle a multiRead. A small one can name a large znode many times, so the reply is measured as it grows."""
+        """
+        Handle a multiRead, and return the result of each part.
+
+        A small request can name a large znode many times, so the reply is measured as it grows. Raises OperationError
+        if it becomes too large, or if a part is a write.
+        """
         results: list[SubResult] = []
         size = 0
         for part in parts:
@@ -145,7 +156,7 @@ class Replica:
         return MultiResponse(tuple(results))
 
     def _read_part(self, part: SubRequest, client: ServerConnection) -> SubResult:
-        """Handle one part of a multiRead, which ignores its watch flag."""
+        """Handle one part of a multiRead, and ignore its watch flag. If the read fails, the result has the error."""
         if part.op not in READ_OPS:
             raise OperationError(Code.MARSHALLING_ERROR)
         try:
@@ -154,19 +165,21 @@ class Replica:
             return error_result(error.code)
 
     def _node(self, path: str) -> DataNode:
+        """Return the node at a path; raises OperationError if there is none."""
         node = self.tree.find(path)
         if node is None:
             raise OperationError(Code.NO_NODE)
         return node
 
     def _readable(self, path: str, client: ServerConnection, perm: int = Perm.READ) -> DataNode:
+        """Return a node; raises OperationError if it is missing, or the client has none of the bits in `perm`."""
         node = self._node(path)
         check_acl(node.acl, perm, client.auth)
         return node
 
 
 def _member[E: IntEnum](kind: type[E], number: int) -> E:
-    """Convert a number from the wire; raises OperationError if it is unknown."""
+    """Convert a number in a request to a member of an enum; raises OperationError if the enum lacks it."""
     try:
         return kind(number)
     except ValueError:
@@ -174,7 +187,7 @@ def _member[E: IntEnum](kind: type[E], number: int) -> E:
 
 
 def write_reply_record(result: ChangeResult) -> Record | None:
-    """Return the record of the reply to a write."""
+    """Return the record of the reply to a write; None if the reply is only a header."""
     match result.op:
         case Op.CREATE:
             return PathResponse(result.path)
@@ -192,6 +205,7 @@ def write_reply_record(result: ChangeResult) -> Record | None:
 
 
 def _sub_result(result: ChangeResult) -> SubResult:
+    """Convert the result of one write in a multi to its part of the reply."""
     if result.op == Op.ERROR:
         return error_result(result.error)
     # In a multi, all creates whose reply has a Stat use the type create2.

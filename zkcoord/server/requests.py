@@ -1,5 +1,12 @@
 """
-Requests and replies.
+Decodes the requests that the embedded ZooKeeper server receives, and encodes its replies.
+
+A *frame* is one message, preceded by its length. Its payload is a header and a body, which are *records*: NamedTuples
+that the module `wire` converts from and to bytes. An *xid* is the client's number for a request, and a *zxid* is the
+server's number for a write. A *multi* is a request with several writes, and a *multiRead* one with several reads.
+
+This module also defines the outputs of the *engine*, which has the server's logic and does no I/O. The engine's
+*driver* (the socket server, or a simulation) carries them out.
 
 Like the real server, this server answers a malformed body with a marshalling error. It only closes the connection if
 the header is too short, or if an auth or SASL packet is malformed.
@@ -34,6 +41,7 @@ from zkcoord.server.wire import JuteReader, MalformedError, decode, encode, fram
 
 Record = tuple[Any, ...]
 
+#: The record class of each operation's body. Multis, and operations without a body, are not listed.
 BODIES: dict[int, type[Record]] = {
     Op.CREATE: CreateRequest,
     Op.CREATE2: CreateRequest,
@@ -61,12 +69,14 @@ BODIES: dict[int, type[Record]] = {
     Op.SASL: SaslToken,
 }
 
-# The operations of a multi and a multiRead.
+# The operations that a multi may contain.
 TRANSACTION_OPS = frozenset(
     {Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL, Op.DELETE, Op.SET_DATA, Op.CHECK}
 )
+#: The operations that a multiRead may contain.
 READ_OPS = frozenset({Op.GET_CHILDREN, Op.GET_DATA})
 
+#: The header that follows the last result of a multi.
 MULTI_END = MultiHeader(-1, True, -1)
 
 
@@ -140,13 +150,17 @@ Output = Accepted | Reply | Close
 
 
 def decode_request(payload: bytes) -> Request:
-    """Decode a request; raises MalformedError if the connection must be closed."""
+    """
+    Decode the payload of any frame but a connection's first.
+
+    A malformed body becomes None in the result. Raises MalformedError if the connection must be closed instead.
+    """
     reader = JuteReader(payload)
     xid, op = decode(RequestHeader, reader)
-    kind = BODIES.get(op)
+    body_class = BODIES.get(op)
     try:
-        if kind is not None:
-            return Request(xid, op, decode(kind, reader))
+        if body_class is not None:
+            return Request(xid, op, decode(body_class, reader))
         if op in (Op.MULTI, Op.MULTI_READ):
             return Request(xid, op, _decode_multi(reader))
     except MalformedError:
@@ -168,6 +182,7 @@ def decode_connect(payload: bytes) -> tuple[ConnectRequest, bool]:
 
 
 def _decode_multi(reader: JuteReader) -> MultiRequest:
+    """Read the operations of a multi or multiRead; raises MalformedError if any is not allowed in it."""
     operations: list[SubRequest] = []
     while True:
         header = decode(MultiHeader, reader)
@@ -192,6 +207,7 @@ def encode_reply(xid: int, zxid: int, error: int, record: Record | None) -> byte
 
 
 def _encode_multi(response: MultiResponse, out: bytearray) -> None:
+    """Append the results of a multi to `out`, each with its header, and then the header that ends the list."""
     for op, error, record in response.results:
         encode(MultiHeader(op, False, error), out)
         if record is not None:

@@ -1,8 +1,10 @@
 """
-Connections, and the ids, passwords and timeouts of sessions.
+The embedded server's records of connections and sessions, with the sessions' ids, passwords and timeouts.
 
-As in a real server, a session expires at the end of a tick, so up to one tick after its timeout. The engine has to ask
-for expired sessions and end them.
+A session outlives a connection: a client resumes it on a new connection with its id and password. A *tick* is
+ZooKeeper's unit of time. As in a real server, a session expires at the end of a tick, so up to one tick after its
+timeout. Nothing here reads a clock: the engine, which handles the requests, has to poll for expired sessions and end
+them.
 
 Source: ZooKeeper 3.8, ``SessionTrackerImpl``, ``ExpiryQueue``.
 """
@@ -22,13 +24,17 @@ class ServerConnection:
     One client connection.
 
     Attributes:
-        number: the driver's id for it, which the watch tables use too.
+        number: the id that the engine's caller has given to the connection. The watch tables use it too.
         address: the client's address, without the port.
         port: the client's port.
         session_id: 0 until the client has a session.
         timeout_ms: the negotiated session timeout.
-        auth: the authenticated ids.
-        last_op: the latest operation. Four-letter words show it, with ``last_xid`` and ``last_zxid``.
+        auth: the ids that ACLs are checked against: the client's address and its logins.
+        received: how many requests the client has sent.
+        sent: how many replies and watch events the server has sent to it.
+        last_op: the latest request's operation. Only monitoring commands, such as ``cons``, show it.
+        last_xid: the client's number for that request, also for monitoring.
+        last_zxid: the transaction number in the latest reply, also for monitoring.
     """
 
     number: int
@@ -49,12 +55,12 @@ class ServerConnection:
 @dataclass(slots=True)
 class LiveSession:
     """
-    A live session.
+    A session that has not been closed or expired yet.
 
     Attributes:
         id: the session's id.
-        timeout_ms: as negotiated when the client last connected.
-        due_ms: when it expires; the end of a tick.
+        timeout_ms: the session timeout, as negotiated when the client last connected.
+        due_ms: when the session expires unless the client sends something; always the end of a tick.
     """
 
     id: int
@@ -90,6 +96,7 @@ class SessionTracker:
         self.sessions: dict[int, LiveSession] = {}
         self._tick_ms = tick_ms
         self._next_id = first_id
+        # The session ids by the time at which they expire. Each inner dict is an ordered set.
         self._due: dict[int, dict[int, None]] = {}
 
     def is_password(self, session_id: int, password: bytes | None) -> bool:
@@ -121,7 +128,7 @@ class SessionTracker:
         return True
 
     def end(self, session_id: int) -> None:
-        """Remove a session. Its ephemeral nodes are deleted by a transaction."""
+        """Remove a session, if it exists. The engine deletes its ephemeral nodes separately."""
         session = self.sessions.pop(session_id, None)
         if session is not None:
             self._forget_due(session)
@@ -140,6 +147,7 @@ class SessionTracker:
         return [(due_ms, list(self._due[due_ms])) for due_ms in sorted(self._due)]
 
     def _forget_due(self, session: LiveSession) -> None:
+        """Remove a session from the table of expiry times, if it is there."""
         ids = self._due.get(session.due_ms)
         if ids is not None and session.id in ids:
             del ids[session.id]

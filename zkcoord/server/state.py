@@ -1,8 +1,14 @@
 """
-`ServerState`: the znodes and sessions of a server, loaded from a snapshot and the transactions after it.
+`ServerState`: the znodes and sessions of the embedded ZooKeeper server, and the format of its snapshot files.
 
-A real server writes snapshots while transactions go on. So a snapshot may already contain the effect of some later
-transactions. `ServerState.replay` can apply those again, with the same result.
+A *transaction* is one write, and its *zxid* is its number in the order of all writes. A *snapshot* is a file with all
+data as of some zxid. A server that starts loads a snapshot, and replays the later transactions from its log. A real
+server writes snapshots while transactions continue. So a snapshot may already contain the effect of some later
+transactions. `ServerState.replay` can apply such a transaction again, with the same result.
+
+A snapshot has a header, the sessions, a numbered table of ACLs, the nodes (parents first, each with its ACL's number),
+and a checksum. In a node, ``cversion`` counts the children ever created, and ``pzxid`` is the zxid of the last change
+of its children.
 
 Source: ZooKeeper 3.8, ``FileTxnSnapLog``, ``DataTree.processTxn``, ``FileSnap``, ``SerializeUtils``.
 """
@@ -30,11 +36,14 @@ from zkcoord.server.wire import BUFFER, INT, LONG, JuteReader, MalformedError
 _FILE_HEADER = Struct(">4siq")  # magic, version, an unused number
 _MAGIC = b"ZKSN"
 _VERSION = 2
+#: Stands for the ACL that allows everything to everyone, which is not in the table.
 _OPEN_ACL_NUMBER = -1
-# For a node that a real server created after it had written the ACLs. The log has the node's creation.
+# Denies everything. It is for a node whose ACL is not in the table, because a real server created the node after it had
+# written the table. The log has the node's creation, with the right ACL.
 _UNKNOWN_ACL = (ACL(0, ANYONE),)
 # ACL number, czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, pzxid.
 _STAT = Struct(">qqqqqiiiqq")
+#: This path ends the list of nodes, and also follows the checksum. The root is stored as "".
 _SEAL = "/"
 
 
@@ -73,6 +82,12 @@ class ServerState:
         self.tree.last_zxid = transaction.zxid
 
     def _replay_node(self, change: NodeChange, transaction: Transaction) -> None:
+        """
+        Apply a change of one node, or the part of it that the snapshot lacks.
+
+        A change is skipped if its node or parent is missing, since the snapshot may already contain their later
+        deletion. A create of an existing node and a delete of a missing node still update the parent's metadata.
+        """
         if isinstance(change, Failed):
             return
         tree = self.tree
@@ -99,12 +114,16 @@ def encode_snapshot(state: ServerState) -> bytearray:
     for session, timeout_ms in state.sessions.items():
         LONG.write(out, session)
         INT.write(out, timeout_ms)
-    numbers: dict[tuple[ACL, ...], int] = {}
+    number_by_acl: dict[tuple[ACL, ...], int] = {}
     nodes = bytearray()
-    waiting = [("", state.tree.root)]
-    while waiting:
-        path, node = waiting.pop()
-        number = _OPEN_ACL_NUMBER if node.acl is OPEN_ACL else numbers.setdefault(node.acl, len(numbers) + 1)
+    unvisited = [("", state.tree.root)]
+    while unvisited:
+        path, node = unvisited.pop()
+        number = (
+            _OPEN_ACL_NUMBER
+            if node.acl is OPEN_ACL
+            else number_by_acl.setdefault(node.acl, len(number_by_acl) + 1)
+        )
         PATH.write(nodes, path)
         BUFFER.write(nodes, node.data)
         nodes += _STAT.pack(
@@ -120,9 +139,9 @@ def encode_snapshot(state: ServerState) -> bytearray:
             node.pzxid,
         )
         if node.children:
-            waiting += [(f"{path}/{name}", child) for name, child in node.children.items()]
-    INT.write(out, len(numbers))
-    for acl, number in numbers.items():
+            unvisited += [(f"{path}/{name}", child) for name, child in node.children.items()]
+    INT.write(out, len(number_by_acl))
+    for acl, number in number_by_acl.items():
         LONG.write(out, number)
         ACLS.write(out, acl)
     nodes[:0] = out  # appending `nodes` to `out` would need twice the memory
@@ -157,6 +176,11 @@ def decode_snapshot(data: bytes, zxid: int) -> ServerState:
 
 
 def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTree:
+    """
+    Read a snapshot's nodes into a new tree. `acls` is the snapshot's table of ACLs, by number.
+
+    Raises MalformedError if the data is damaged, or a node precedes its parent.
+    """
     tree = DataTree()
     tree.count = -1  # the root is not counted
     parent = tree.root
@@ -164,7 +188,7 @@ def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTre
     while (path := PATH.read(reader)) != _SEAL:
         node = DataNode(BUFFER.read(reader))
         (
-            acl,
+            acl_number,
             node.czxid,
             node.mzxid,
             node.ctime_ms,
@@ -175,20 +199,21 @@ def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTre
             node.owner,
             node.pzxid,
         ) = _STAT.unpack_from(reader.data, reader.advance(_STAT.size))
-        node.acl = acls.get(acl, _UNKNOWN_ACL)
+        node.acl = acls.get(acl_number, _UNKNOWN_ACL)
         tree.count += 1
         tree.bytes += node.memory(path)
         if not path:
             parent = node
             tree.root = node
             continue
-        above, _, name = path.rpartition("/")
-        if above != parent_path:
-            found = tree.find(above)
-            if found is None:
+        next_parent_path, _, name = path.rpartition("/")
+        # Siblings often follow each other, so the parent is only looked up when it changes.
+        if next_parent_path != parent_path:
+            next_parent = tree.find(next_parent_path)
+            if next_parent is None:
                 raise MalformedError(f"{path} has no parent")
-            parent = found
-            parent_path = above
+            parent = next_parent
+            parent_path = next_parent_path
         if parent.children is None:
             parent.children = {}
         parent.children[name] = node

@@ -1,7 +1,17 @@
 """
-Transactions: writes that the leader has checked, and that can be applied to each copy of the tree.
+Transactions: the writes of the embedded ZooKeeper server, after they have been checked.
 
-Applying a transaction never fails. A rejected request is a transaction too (`Failed`), and uses a zxid.
+As in ZooKeeper, every write is a *transaction*, even if it has only one operation. The *leader* (here, the only server)
+checks a request against the tree of znodes, and turns it into a *change*, which says exactly what to do. A transaction
+is a change with a *zxid*, its number in the order of all writes. It can be logged, and applied to each copy of the
+tree. Applying a transaction never fails. A rejected request is a transaction too (`Failed`), and uses a zxid.
+
+A node's *owner* is a number that says when the server deletes the node:
+
+- 0: never.
+- A session's id: when that session ends. The node is ephemeral.
+- `CONTAINER_OWNER`: after its last child has been deleted. The node is a *container*.
+- `TTL_OWNER` plus a time to live: once it is childless and was not changed for that time. It is a *TTL node*.
 """
 
 from typing import NamedTuple
@@ -26,8 +36,9 @@ class CreateNode(NamedTuple):
     Create a node.
 
     Attributes:
-        owner: the ephemeral owner; 0 = none.
-        parent_cversion: the parent's new count of creates.
+        path: the full path, with the sequence number if the node is sequential.
+        owner: a session's id, or the mark of a container or TTL node; 0 = none.
+        parent_cversion: how many children were ever created under the parent, including this node.
         op: the client's operation, which decides the form of the reply.
     """
 
@@ -60,21 +71,23 @@ class SetNodeACL(NamedTuple):
 
 
 class CheckNode(NamedTuple):
-    """Change nothing: the leader has done the check."""
+    """Change nothing. This stands for a ``check`` of a node's version, which has succeeded."""
 
     path: str
 
 
 class OpenSession(NamedTuple):
+    """Start the transaction's session, with this session timeout."""
+
     timeout_ms: int
 
 
 class EndSession(NamedTuple):
     """
-    Delete all ephemeral nodes of the transaction's session.
+    End the transaction's session, and delete all its ephemeral nodes.
 
     Attributes:
-        paths: the nodes, if they are listed in the log of a real server.
+        paths: the ephemeral nodes, if the transaction comes from the log of a real server that lists them.
     """
 
     paths: tuple[str, ...] = ()
@@ -106,7 +119,7 @@ def needs_space(change: Change) -> bool:
 
 
 def changes_nothing(change: Change) -> bool:
-    """Whether a transaction with this change only uses a zxid."""
+    """Whether a change leaves all data as it is, because it consists only of checks and rejections."""
     if isinstance(change, Multi):
         return all(changes_nothing(part) for part in change.changes)
     return isinstance(change, CheckNode | Failed)
@@ -114,12 +127,12 @@ def changes_nothing(change: Change) -> bool:
 
 class Transaction(NamedTuple):
     """
-    A write with its place in the total order.
+    A write with its position in the order of all writes.
 
     Attributes:
         zxid: its number in that order.
-        session: the client's session; 0 for the server itself.
-        time_ms: the leader's time, which becomes ctime and mtime.
+        session: the id of the client's session; 0 for the server itself.
+        time_ms: the leader's time, which becomes the node's time of creation or modification.
         change: the change to apply.
     """
 
@@ -130,7 +143,16 @@ class Transaction(NamedTuple):
 
 
 class ChangeResult(NamedTuple):
-    """The result of one change, from which the reply is built."""
+    """
+    The result of applying one change, from which the reply is built.
+
+    Attributes:
+        op: the number of the operation; ``Op.ERROR`` if it was rejected.
+        error: the error code for the client; 0 after a success.
+        path: the node's path, if the operation has one.
+        stat: the node's metadata after a create, setData or setACL.
+        results: the result of each operation of a `Multi`.
+    """
 
     op: int
     error: int = 0
@@ -140,4 +162,4 @@ class ChangeResult(NamedTuple):
 
 
 class JournalError(Exception):
-    """Memory and disk may differ from now on. The server must end without sending any more output."""
+    """The log of transactions on disk may differ from the data in memory. The server must end and send nothing more."""

@@ -1,7 +1,11 @@
 """
-`DataTree`: all znodes.
+`DataTree`: all znodes of the embedded ZooKeeper server.
 
-Only :meth:`DataTree.apply` changes it. This never fails for a transaction that was prepared for the same data.
+A *transaction* is a write that was already checked against this data, with a *zxid*, its number in the order of all
+writes. A running server changes the tree only with :meth:`DataTree.apply`, which never fails for such a transaction.
+
+The server deletes three kinds of nodes by itself: an *ephemeral* node when its session ends, a *container* after its
+last child was deleted, and a *TTL node* once it is childless and was not changed for its time to live.
 
 ``DataNode.cversion`` counts the children ever created, which numbers sequential nodes. Clients see the number of
 creates and deletes instead: twice the count, minus the current children. The count never wraps; it stops at 2147483647.
@@ -54,7 +58,20 @@ class TreeEvent(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class DataNode:
-    """One znode. To save memory, ``children`` is None until the first child is created."""
+    """
+    One znode.
+
+    Attributes:
+        owner: the session id of an ephemeral node, `CONTAINER_OWNER` for a container, or `TTL_OWNER` plus the time to
+            live in milliseconds for a TTL node; otherwise 0.
+        czxid: the zxid of the node's creation.
+        mzxid: the zxid of the last change of its data.
+        pzxid: the zxid of the last change of its list of children.
+        version: how often its data was changed.
+        cversion: how many children were ever created.
+        aversion: how often its ACL was changed.
+        children: the children by name. To save memory, it is None until the first child is created.
+    """
 
     data: bytes | None = b""
     acl: tuple[ACL, ...] = OPEN_ACL
@@ -70,9 +87,11 @@ class DataNode:
     children: "dict[str, DataNode] | None" = None
 
     def memory(self, path: str) -> int:
-        """Return the approximate memory of this node, in bytes. With an owner, its whole path is kept too."""
-        names = memory.text_bytes(path.rpartition("/")[2]) + (memory.text_bytes(path) if self.owner else 0)
-        return memory.NODE_BYTES + names + len(self.data or b"") + memory.acl_bytes(self.acl)
+        """Estimate this node's memory, in bytes. If it has an owner, the tree also stores its whole path."""
+        name_bytes = memory.text_bytes(path.rpartition("/")[2]) + (
+            memory.text_bytes(path) if self.owner else 0
+        )
+        return memory.NODE_BYTES + name_bytes + len(self.data or b"") + memory.acl_bytes(self.acl)
 
     def child_count(self) -> int:
         """Return the current number of children."""
@@ -89,25 +108,25 @@ class DataNode:
 
     def stat(self) -> Stat:
         """Return the node's Stat, as clients see it."""
-        children = self.child_count()
+        child_count = self.child_count()
         return Stat(
             self.czxid,
             self.mzxid,
             self.ctime_ms,
             self.mtime_ms,
             self.version,
-            wrap_int(self.cversion * 2 - children),
+            wrap_int(self.cversion * 2 - child_count),
             self.aversion,
             self.owner if is_session(self.owner) else 0,
             len(self.data) if self.data else 0,
-            children,
+            child_count,
             self.pzxid,
         )
 
 
 class DataTree:
     """
-    All znodes.
+    All znodes. A new tree has the root and ZooKeeper's own nodes under ``/zookeeper``.
 
     Each node has a dict of its children. A dict of all paths would need a third more memory for small nodes.
 
@@ -124,7 +143,8 @@ class DataTree:
         #: The approximate memory of all nodes, in bytes.
         self.bytes: int = 0
         self.last_zxid: int = last_zxid
-        # Paths by session, in order of creation, so that runs are repeatable.
+        # The paths of the ephemeral nodes (by session id), of the containers, and of the TTL nodes. The dicts are sets
+        # that keep the order of creation, so that runs are repeatable.
         self.ephemerals: dict[int, dict[str, None]] = {}
         self.containers: dict[str, None] = {}
         self.ttl_nodes: dict[str, None] = {}
@@ -168,12 +188,13 @@ class DataTree:
         return sum(1 for _ in self._below(self._must_find(path)))
 
     def _below(self, top: DataNode) -> Iterator[tuple[str, DataNode]]:
-        waiting = [top]
-        while waiting:
-            children = waiting.pop().children
+        """Yield the name and the node of each descendant of `top`."""
+        unvisited = [top]
+        while unvisited:
+            children = unvisited.pop().children
             if children:
                 yield from children.items()
-                waiting += children.values()
+                unvisited += children.values()
 
     def _must_find(self, path: str) -> DataNode:
         node = self.find(path)
@@ -198,6 +219,7 @@ class DataTree:
     def _apply_node(
         self, change: NodeChange, transaction: Transaction, events: list[TreeEvent]
     ) -> ChangeResult:
+        """Apply a transaction's change of one node; return its result, and append any event to `events`."""
         match change:
             case CreateNode():
                 return self._create(change, transaction, events)
@@ -231,12 +253,14 @@ class DataTree:
         assert_never(change)
 
     def _create(self, change: CreateNode, transaction: Transaction, events: list[TreeEvent]) -> ChangeResult:
+        """Add a node to its parent; return the result, and append the event to `events`."""
         parent_path, _, name = change.path.rpartition("/")
         parent = self._must_find(parent_path)
         # After 2147483647, the new value is negative, so the count stays as it is.
         if change.parent_cversion > parent.cversion:
             parent.cversion = change.parent_cversion
             parent.pzxid = transaction.zxid
+        # If the ACLs are equal, share the parent's tuple.
         acl = parent.acl if parent.acl == change.acl else change.acl
         zxid = transaction.zxid
         time_ms = transaction.time_ms
@@ -251,7 +275,7 @@ class DataTree:
         return ChangeResult(change.op, path=change.path, stat=node.stat())
 
     def register_owner(self, path: str, owner: int) -> None:
-        """Register an ephemeral node, container or TTL node."""
+        """Add a path to `containers`, `ttl_nodes` or `ephemerals`, depending on its owner. Owner 0 is in none."""
         if owner == CONTAINER_OWNER:
             self.containers[path] = None
         elif TTL_OWNER <= owner <= TTL_OWNER + MAX_TTL_MS:
@@ -260,6 +284,7 @@ class DataTree:
             self.ephemerals.setdefault(owner, {})[path] = None
 
     def _delete(self, path: str, zxid: int, events: list[TreeEvent]) -> None:
+        """Remove a node, and append the event to `events`. The caller must remove its path from `ephemerals`."""
         parent_path, _, name = path.rpartition("/")
         parent = self._must_find(parent_path)
         assert parent.children is not None

@@ -1,14 +1,16 @@
 """
-Reads and writes ZooKeeper's transaction log.
+Reads and writes ZooKeeper's transaction log, the file in which a server records each write before it replies.
 
-A log file has a header, entries, and zeros that reserve space. An entry has a checksum, a length, one transaction and
-an end mark.
+A *transaction* is one write: a *change* of the data, with a *zxid*, its number in the order of all writes. A *multi* is
+a change with several parts. A log file has a header, entries, and zeros that reserve space. An entry has a checksum, a
+length, one transaction and an end mark.
 
 After a power failure, any part of the data since the last sync may be on disk. So unreadable bytes are either an
-incomplete last write, which no client was told of, or damage to acknowledged transactions. To tell them apart, each
-entry has the number of its batch, that is, of the sync that it waits for. A batch is only written after the previous
-one was synced. So if there is an entry of a later batch, everything before it was on disk. The number is stored in the
-field for the client's xid, which ZooKeeper never reads.
+incomplete last write, which no client was told of, or damage to acknowledged transactions. To distinguish the two,
+each entry has the number of its *batch*, that is, of the sync that it waits for. A batch is only written after the
+previous one was synced. So if there is an entry of a later batch, everything before it was on disk. The number is
+stored in the field for the client's request number (xid), which ZooKeeper never reads. That field holds twice the
+batch, plus 1 in the batch's first entry.
 
 Source: ZooKeeper 3.8, ``FileTxnLog``, ``SerializeUtils``, ``zookeeper.jute`` (module txn).
 """
@@ -86,12 +88,15 @@ def _write_acl(out: bytearray, acl: tuple[ACL, ...]) -> None:
         _write_text(out, name)
 
 
+# The encoded form of the ACL that allows everything, which most nodes have.
 _open_acl = bytearray()
 _ACL.write(_open_acl, OPEN_ACL)
 _OPEN_ACL = bytes(_open_acl)
+# How to read and write a path, and an ACL. Snapshots use these too.
 PATH = JuteField(TEXT.read, _write_text)
 ACLS = JuteField(_read_acl, _write_acl)
 
+# The fields that follow a transaction's header, by its type. `_read_change` shows what they mean.
 _FIELDS: dict[int, tuple[JuteField, ...]] = {
     Op.CREATE: (PATH, BUFFER, ACLS, BOOL, INT),
     Op.CREATE2: (PATH, BUFFER, ACLS, BOOL, INT),
@@ -112,12 +117,16 @@ _FIELDS: dict[int, tuple[JuteField, ...]] = {
 
 
 def encode_file_header(mark: int) -> bytes:
-    """Return the header of a log file; ``mark`` distinguishes the file from copies."""
+    """Return the header of a log file. `mark` is a number that distinguishes the file from its copies."""
     return FILE_HEADER.pack(_MAGIC, _VERSION, mark)
 
 
 def encode_entry(transaction: Transaction, batch: int, is_first: bool) -> bytes:
-    """Return a transaction as an entry of a batch, whose number counts the syncs from the start of the file."""
+    """
+    Return a transaction as an entry of the log.
+
+    `batch` counts the syncs from the start of the file, and `is_first` says whether the entry begins its batch.
+    """
     change = transaction.change
     if isinstance(change, CheckNode):
         change = Failed(Code.OK)  # a real server cannot load a log with a check outside a multi
@@ -130,7 +139,7 @@ def encode_entry(transaction: Transaction, batch: int, is_first: bool) -> bytes:
 
 
 def _write_change(out: bytearray, change: Change) -> int:
-    """Append a change, and return its type."""
+    """Append a change to `out`, and return its type: the number of its operation."""
     match change:
         case Multi(changes):
             INT.write(out, len(changes))
@@ -149,6 +158,7 @@ def _write_change(out: bytearray, change: Change) -> int:
 
 
 def _values(change: Change) -> tuple[int, tuple[Any, ...]]:
+    """Return a change's type, and the values for that type's `_FIELDS`. Not for a multi or the end of a session."""
     match change:
         case CreateNode(path, data, acl, owner, cversion, op):
             if owner == CONTAINER_OWNER:
@@ -175,6 +185,11 @@ def _values(change: Change) -> tuple[int, tuple[Any, ...]]:
 
 
 def _read_change(type_: int, reader: JuteReader, session: int) -> Change:
+    """
+    Read a change of this type; raises MalformedError if the type is unknown or the bytes are invalid.
+
+    `session` is the id of the transaction's session, which owns an ephemeral node that the change creates.
+    """
     if type_ == Op.MULTI:
         parts: list[Any] = []
         for _ in range(INT.read(reader)):
@@ -187,7 +202,8 @@ def _read_change(type_: int, reader: JuteReader, session: int) -> Change:
     if type_ == Op.CLOSE_SESSION:
         try:
             return EndSession(vector(PATH).read(reader))
-        except MalformedError:  # no list: written by zkcoord, or by an old or so configured ZooKeeper
+        except MalformedError:
+            # zkcoord and old ZooKeepers write no list of ephemeral nodes, and new ones can be configured to omit it.
             return EndSession()
     if type_ not in _FIELDS:
         raise MalformedError(f"a transaction of type {type_}")
@@ -221,8 +237,8 @@ class LogReader:
     Reads the content of one log file.
 
     Attributes:
-        mark: the number in the file's header; 0 if a real server wrote it.
-        end: the end of the last entry that ``transactions`` has read.
+        file_identity: the number in the file's header; 0 if a real server wrote the file, which has no batches.
+        end: the offset of the end of the last entry that ``transactions`` has read.
         batch: the batch of that entry.
 
     Raises:
@@ -240,7 +256,7 @@ class LogReader:
 
     def transactions(self, after: int = 0) -> Iterator[Transaction]:
         """
-        Yield the transactions after a zxid, up to the first unreadable entry.
+        Yield the transactions whose zxid is larger than `after`, up to the first unreadable entry.
 
         Raises MalformedError if an intact entry has unknown content.
         """
@@ -258,23 +274,29 @@ class LogReader:
         return len(self._data[self.end :].rstrip(b"\0"))
 
     def is_tail_damaged(self) -> bool:
-        """Whether later entries prove that the unreadable bytes are damage to acknowledged transactions."""
-        at = self.end + 1
-        stop = self.end + self.trailing_bytes()
-        while at < stop:
-            body = self._entry(at)
+        """
+        Return whether later entries prove that the unreadable bytes at `end` are damage to acknowledged transactions.
+
+        Call this after `transactions` has ended. It searches the remaining bytes for an intact entry with a plausible
+        zxid. In a real server's log, any such entry is proof. In zkcoord's, the entry must also show that a new batch
+        began after the unreadable bytes.
+        """
+        offset = self.end + 1
+        data_end = self.end + self.trailing_bytes()
+        while offset < data_end:
+            body = self._entry(offset)
             if body is None:
-                at += 1
+                offset += 1
                 continue
-            _, number, zxid, _, _ = _HEADER.unpack_from(body)
-            batch = number >> 1
-            is_first = number & 1
+            _, batch_field, zxid, _, _ = _HEADER.unpack_from(body)
+            batch = batch_field >> 1
+            is_first = batch_field & 1
             # The data of an incomplete entry may itself look like an entry, but has other numbers.
-            if self._zxid < zxid <= self._zxid + stop // _ENTRY.size and (
+            if self._zxid < zxid <= self._zxid + data_end // _ENTRY.size and (
                 not self.file_identity or batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
             ):
                 return True
-            at += _ENTRY.size + len(body) + len(_END)
+            offset += _ENTRY.size + len(body) + len(_END)
         return False
 
     def is_copied_while_written(self) -> bool:
@@ -283,7 +305,7 @@ class LogReader:
         return not self._data[self.end : max(page_end, self.end + _ENTRY.size)].strip(b"\0")
 
     def _entry(self, at: int) -> bytes | None:
-        """Return the transaction of the entry at this offset; None if there is no intact entry."""
+        """Return the encoded transaction of the entry at this offset; None if there is no intact entry."""
         data = self._data
         if at + _ENTRY.size > len(data):
             return None

@@ -1,5 +1,8 @@
 """
-Watches: which connections are notified about which node.
+The watches of the embedded ZooKeeper server: which connections are notified about which node.
+
+A *watcher* is the number of a connection. A read (getData, exists or getChildren) can set a *one-shot* watch, which
+ends when it fires. The request addWatch sets a watch with a *mode*, persistent or recursive, which stays.
 
 As in the real server, there are two tables: data (getData, exists and addWatch) and children (getChildren and
 addWatch). Each has at most one watch for a connection and a path. A later watch replaces the mode: after getData with a
@@ -37,20 +40,22 @@ class WatchEvent(NamedTuple):
 
 
 class WatchTable:
-    """Watches of one kind."""
+    """The watches on data, or the watches on children, indexed both by path and by watcher."""
 
     def __init__(self) -> None:
+        # The watchers of each path. Each inner dict is an ordered set.
         self.by_path: dict[str, dict[int, None]] = {}
-        # A watcher stays here until its connection ends, even if all its watches have fired: wchs counts it.
+        # The paths of each watcher. A watcher stays here until its connection ends, even if all its watches have fired,
+        # because the monitoring command ``wchs`` counts it.
         self.by_watcher: dict[int, set[str]] = {}
-        self._modes: dict[tuple[int, str], WatchMode] = {}
-        self._recursive = 0
+        self._modes: dict[tuple[int, str], WatchMode] = {}  # by watcher and path; one-shot watches are absent
+        self._recursive = 0  # how many watches are recursive
         #: The approximate memory of all watches, and of those of each watcher.
         self.bytes: int = 0
         self.bytes_by_watcher: Counter[int] = Counter()
 
     def add(self, path: str, watcher: int, mode: WatchMode | None = None) -> None:
-        """Add a watch, or change the mode of an existing one."""
+        """Add a watch, or change the mode of an existing watch. The mode None makes it a one-shot watch."""
         watchers = self.by_path.setdefault(path, {})
         if watcher not in watchers:
             self._charge(watcher, memory.watch_bytes(path))
@@ -80,15 +85,19 @@ class WatchTable:
         return path != "" and path in self.by_path
 
     def fire(self, path: str, type_: EventType) -> list[int]:
-        """Return the watchers of an event, each once, and remove their one-shot watches."""
+        """
+        Return the watchers to notify of an event at this path, each once, and remove their one-shot watches.
+
+        Recursive watches on the path's ancestors fire too. No recursive watch fires for a changed list of children.
+        """
         notified: dict[int, None] = {}
-        for watched in _self_and_parents(path) if self._recursive else (path,):
-            for watcher in list(self.by_path.get(watched, ())):
-                mode = self._modes.get((watcher, watched))
+        for watched_path in _self_and_parents(path) if self._recursive else (path,):
+            for watcher in list(self.by_path.get(watched_path, ())):
+                mode = self._modes.get((watcher, watched_path))
                 if mode is WatchMode.RECURSIVE:
                     if type_ != EventType.CHILDREN_CHANGED:
                         notified[watcher] = None
-                elif watched == path:
+                elif watched_path == path:
                     notified[watcher] = None
                     if mode is None:
                         self.by_watcher[watcher].discard(path)
@@ -100,6 +109,7 @@ class WatchTable:
         return sum(len(paths) for paths in self.by_watcher.values())
 
     def _forget(self, path: str, watcher: int) -> None:
+        """Remove a watch from `by_path` and from the memory estimate. The caller updates `by_watcher` and the mode."""
         watchers = self.by_path[path]
         del watchers[watcher]
         if not watchers:
@@ -107,17 +117,20 @@ class WatchTable:
         self._charge(watcher, -memory.watch_bytes(path))
 
     def _charge(self, watcher: int, size: int) -> None:
+        """Add `size`, which may be negative, to the memory estimates of the table and of the watcher."""
         self.bytes += size
         self.bytes_by_watcher[watcher] += size
 
     def _set_mode(self, watcher: int, path: str, mode: WatchMode | None) -> None:
-        old = self._modes.pop((watcher, path), None)
+        """Set a watch's mode, or clear it with None, and update the count of recursive watches."""
+        old_mode = self._modes.pop((watcher, path), None)
         if mode is not None:
             self._modes[watcher, path] = mode
-        self._recursive += (mode is WatchMode.RECURSIVE) - (old is WatchMode.RECURSIVE)
+        self._recursive += (mode is WatchMode.RECURSIVE) - (old_mode is WatchMode.RECURSIVE)
 
 
 def _self_and_parents(path: str) -> Iterator[str]:
+    """Yield a path, and then each of its ancestors up to "/"."""
     yield path
     while path != "/":
         path = path[: path.rfind("/")] or "/"
@@ -142,7 +155,7 @@ class WatchManager:
         self.children.remove_watcher(watcher)
 
     def remove(self, path: str, type_: WatcherType, watcher: int) -> bool:
-        """Handle removeWatches; False if there was nothing to remove."""
+        """Handle removeWatches: remove a connection's watches of this type from a path; False if it had none."""
         return any([table.remove(path, watcher) for table in self._tables(type_)])
 
     def contains(self, path: str, type_: WatcherType) -> bool:
@@ -164,25 +177,35 @@ class WatchManager:
 
         This removes one-shot watches, even if an ACL then prevents the event from being sent.
         """
-        sent: list[WatchEvent] = []
+        to_send: list[WatchEvent] = []
         for type_, path, acl, parent_acl in events:
             watchers = self.data.fire(path, type_)
-            sent += [WatchEvent(watcher, type_, path, acl) for watcher in watchers]
+            to_send += [WatchEvent(watcher, type_, path, acl) for watcher in watchers]
             if type_ == EventType.DATA_CHANGED:
                 continue
             if type_ == EventType.DELETED:
                 # A client that watches both data and children gets one event.
-                also = self.children.fire(path, type_)
-                sent += [WatchEvent(watcher, type_, path, acl) for watcher in also if watcher not in watchers]
+                child_watchers = self.children.fire(path, type_)
+                to_send += [
+                    WatchEvent(watcher, type_, path, acl)
+                    for watcher in child_watchers
+                    if watcher not in watchers
+                ]
             parent = path[: path.rfind("/")] or "/"
             for watcher in self.children.fire(parent, EventType.CHILDREN_CHANGED):
-                sent.append(WatchEvent(watcher, EventType.CHILDREN_CHANGED, parent, parent_acl))
-        return sent
+                to_send.append(WatchEvent(watcher, EventType.CHILDREN_CHANGED, parent, parent_acl))
+        return to_send
 
     def restore(
         self, tree: DataTree, watcher: int, request: SetWatchesRequest | SetWatches2Request
     ) -> list[WatchEvent]:
-        """Handle setWatches: restore a reconnected client's watches, and return the events that it missed."""
+        """
+        Handle setWatches: restore a reconnected client's watches, and return the events that it missed.
+
+        A *zxid* is the number of a write, and ``request.relative_zxid`` is the last that the client has seen. If a
+        node's data (``mzxid``) or children (``pzxid``) changed later, or the node was created or deleted, the client
+        gets an event instead of the one-shot watch. Watches with a mode are restored without events.
+        """
         missed: list[WatchEvent] = []
         for path in request.data:
             node = tree.find(path)

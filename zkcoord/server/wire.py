@@ -17,8 +17,10 @@ from struct import Struct
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 _INT = Struct(">i")
+#: A UTF-16 surrogate that is encoded as if it were a character, which is invalid in UTF-8.
 _SURROGATE = re.compile(rb"\xed[\xa0-\xbf](?:[\x80-\xbf]|\Z)")
 _REPLACEMENT = "\ufffd".encode()
+#: A character above U+FFFF.
 _ASTRAL = re.compile("[\U00010000-\U0010ffff]")
 
 #: The longest frame that a server accepts by default (``jute.maxbuffer``).
@@ -30,7 +32,11 @@ class MalformedError(ValueError):
 
 
 class JuteReader:
-    """A position in bytes. It checks lengths before it copies, so that a wrong length cannot use up the memory."""
+    """
+    Bytes to decode, and the offset of the next unread byte.
+
+    It checks lengths before anything is copied, so that a wrong length cannot use up the memory.
+    """
 
     __slots__ = ("data", "end", "offset")
 
@@ -40,12 +46,12 @@ class JuteReader:
         self.end: int = len(data)
 
     def advance(self, count: int) -> int:
-        """Skip ``count`` bytes; return the offset of the first one."""
-        at = self.offset
-        if count < 0 or count > self.end - at:
-            raise MalformedError(f"expected {count} bytes, but only {self.end - at} are left")
-        self.offset = at + count
-        return at
+        """Skip ``count`` bytes and return the offset at which they start; raises MalformedError if they are missing."""
+        start = self.offset
+        if count < 0 or count > self.end - start:
+            raise MalformedError(f"expected {count} bytes, but only {self.end - start} are left")
+        self.offset = start + count
+        return start
 
 
 class JuteField(NamedTuple):
@@ -53,12 +59,17 @@ class JuteField(NamedTuple):
 
     read: Callable[[JuteReader], Any]
     write: Callable[[bytearray, Any], object]
-    number: str = ""  # the format character of a number of fixed size
+    number: str = ""  # the `struct` format character, if the item is a number of fixed size
 
 
 @cache
 def _layout(kind: type[Any]) -> Struct | tuple[JuteField, ...]:
-    """Return a record's fields; a Struct if all are numbers, since each reply has such records (headers, Stat)."""
+    """
+    Return how to read and write each item of a record class.
+
+    If all items are numbers, return one Struct instead. That is faster, and each reply has such records (headers,
+    Stat).
+    """
     fields = tuple([_field(hint) for hint in get_type_hints(kind, include_extras=True).values()])
     if all(field.number for field in fields):
         return Struct(">" + "".join(field.number for field in fields))
@@ -66,6 +77,7 @@ def _layout(kind: type[Any]) -> Struct | tuple[JuteField, ...]:
 
 
 def _field(hint: Any) -> JuteField:
+    """Return the field for an item's annotation: a basic type such as `Int`, a tuple of items, or a record class."""
     if get_origin(hint) is Annotated:
         field: JuteField = get_args(hint)[1]
         return field
@@ -105,7 +117,7 @@ def wrap_int(value: int) -> int:
 
 
 def _number(code: str) -> JuteField:
-    """Return the field for a number, by its format character."""
+    """Return the field for a number with this `struct` format character."""
     number = Struct(">" + code)
 
     def read(reader: JuteReader) -> Any:
@@ -126,8 +138,8 @@ def _read_buffer(reader: JuteReader) -> bytes | None:
     length: int = INT.read(reader)
     if length == -1:
         return None
-    at = reader.advance(length)
-    return bytes(reader.data[at : at + length])
+    start = reader.advance(length)
+    return bytes(reader.data[start : start + length])
 
 
 def _write_buffer(out: bytearray, value: bytes | None) -> None:
@@ -160,11 +172,13 @@ def _write_text(out: bytearray, value: str | None) -> None:
 
 
 def _surrogates(match: re.Match[str]) -> str:
+    """Return the two UTF-16 surrogates for the matched character, which is above U+FFFF."""
     offset = ord(match[0]) - 0x10000
     return chr(0xD800 + (offset >> 10)) + chr(0xDC00 + (offset & 0x3FF))
 
 
 def _read_text(reader: JuteReader) -> str:
+    """Read a string; raises MalformedError if it is null."""
     text = _read_nullable_text(reader)
     if text is None:
         raise MalformedError("a string is null")

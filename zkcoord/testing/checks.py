@@ -1,6 +1,10 @@
 """
 Checks of a recorded history of an exclusive lock. Each takes events and returns violations.
 
+An event records that a client has started or ended a call, or has found its grant held or lost. A *grant* is the result
+of an acquire. Its *token* is a fencing token, and its *local deadline* is the time up to which the client is sure that
+no other client gets the lock.
+
 * `exclusion`: the grants of two clients never overlap, each counted up to its local deadline
 * `one_holder`: once a second client has seen itself holding the lock, the first one no longer does
 * `token_order`: later grants have larger tokens
@@ -48,7 +52,7 @@ class Claim:
     began: float
     until: float
     ended: float = _INFINITE
-    grants: int = 1
+    grants: int = 1  # its acquires that were not released yet
 
     @property
     def end(self) -> float:
@@ -61,7 +65,7 @@ class Claim:
 
 def claims(events: Iterable[Event]) -> list[Claim]:
     """Return the claims of a history, in the order in which their acquires returned."""
-    found: list[Claim] = []
+    all_claims: list[Claim] = []
     open_claims: dict[tuple[str, str, int | None], Claim] = {}
     for event in _sorted(events):
         key = (event.path, event.client, event.token)
@@ -74,7 +78,7 @@ def claims(events: Iterable[Event]) -> list[Claim]:
             else:
                 claim = Claim(event.client, event.path, event.token, event.at, until)
                 open_claims[key] = claim
-                found.append(claim)
+                all_claims.append(claim)
         elif claim is None:
             continue
         elif event.kind is Kind.HELD and event.until is not None:
@@ -84,58 +88,62 @@ def claims(events: Iterable[Event]) -> list[Claim]:
             if event.kind is Kind.LOST or not claim.grants:
                 claim.ended = event.at
                 del open_claims[key]
-    return found
+    return all_claims
 
 
 def exclusion(events: Iterable[Event]) -> list[Violation]:
     """Return overlapping claims of two clients to one path."""
-    broken = []
+    violations = []
     for path, group in _by_path(claims(events)).items():
-        longest: Claim | None = None
+        last_to_end: Claim | None = None
         for claim in group:
-            if longest is not None and claim.client != longest.client:
-                over_s = min(longest.end, claim.end) - claim.began
-                if over_s > 0:
-                    broken.append(Violation("exclusion", path, f"{longest} and {claim}: {over_s:.4f} s"))
-            if longest is None or claim.end > longest.end:
-                longest = claim
-    return broken
+            if last_to_end is not None and claim.client != last_to_end.client:
+                overlap_s = min(last_to_end.end, claim.end) - claim.began
+                if overlap_s > 0:
+                    violations.append(
+                        Violation("exclusion", path, f"{last_to_end} and {claim}: {overlap_s:.4f} s")
+                    )
+            if last_to_end is None or claim.end > last_to_end.end:
+                last_to_end = claim
+    return violations
 
 
 def one_holder(events: Iterable[Event]) -> list[Violation]:
     """Return the events in which a client still sees itself holding after another client has."""
-    broken = []
-    for path, looks in _by_path(_looks(events)).items():
+    violations = []
+    for path, held_events in _by_path(_looks(events)).items():
+        # For each earlier holder (client and token), the event in which another holder was seen after it.
         overtaken: dict[tuple[str, int | None], Event] = {}
-        last: Event | None = None
-        for look in looks:
-            me = (look.client, look.token)
-            if look.kind is Kind.OK and look.token is None:
-                overtaken.pop(me, None)  # a new grant: without tokens, all of a client's look the same
-            if me in overtaken:
-                broken.append(Violation("one holder", path, f"{look}, after {overtaken[me]}"))
-            if last is not None and (last.client, last.token) != me:
-                overtaken[(last.client, last.token)] = look
-            last = look
-    return broken
+        previous: Event | None = None
+        for event in held_events:
+            holder = (event.client, event.token)
+            if event.kind is Kind.OK and event.token is None:
+                # A new grant: without tokens, all grants of a client look the same.
+                overtaken.pop(holder, None)
+            if holder in overtaken:
+                violations.append(Violation("one holder", path, f"{event}, after {overtaken[holder]}"))
+            if previous is not None and (previous.client, previous.token) != holder:
+                overtaken[(previous.client, previous.token)] = event
+            previous = event
+    return violations
 
 
 def token_order(events: Iterable[Event]) -> list[Violation]:
     """Return grants whose token is not larger than all earlier ones. Re-entries may repeat their client's token."""
-    broken = []
-    for path, granted in _by_path(look for look in _looks(events) if look.kind is Kind.OK).items():
+    violations = []
+    for path, granted in _by_path(event for event in _looks(events) if event.kind is Kind.OK).items():
         highest: Event | None = None
         for grant in granted:
             if grant.token is None:
-                broken.append(Violation("token order", path, f"{grant}: no token"))
+                violations.append(Violation("token order", path, f"{grant}: no token"))
                 continue
             if highest is not None and highest.token is not None:
-                is_shared = grant.token == highest.token and grant.client == highest.client
-                if grant.token <= highest.token and not is_shared:
-                    broken.append(Violation("token order", path, f"{grant}, after {highest}"))
+                is_reentry = grant.token == highest.token and grant.client == highest.client
+                if grant.token <= highest.token and not is_reentry:
+                    violations.append(Violation("token order", path, f"{grant}, after {highest}"))
                     continue
             highest = grant
-    return broken
+    return violations
 
 
 def progress(events: Iterable[Event], after: float, within_s: float) -> list[Violation]:
@@ -159,11 +167,11 @@ def completion(events: Iterable[Event], dead: Iterable[str] = ()) -> list[Violat
             running[key] = event
         elif event.kind in (Kind.OK, Kind.FAIL, Kind.UNKNOWN):
             running.pop(key, None)
-    gone = set(dead)
+    dead_clients = set(dead)
     return [
         Violation("completion", event.path, f"{event} never ended")
         for event in running.values()
-        if event.client not in gone
+        if event.client not in dead_clients
     ]
 
 
@@ -174,12 +182,12 @@ def assert_sound(events: Iterable[Event]) -> None:
     Raises:
         AssertionError: a check failed, or the history contains no grant.
     """
-    known = _sorted(events)
-    if not claims(known):
+    sorted_events = _sorted(events)
+    if not claims(sorted_events):
         raise AssertionError("no lock was granted in this history, so there is nothing to check")
-    broken = [*exclusion(known), *one_holder(known), *token_order(known)]
-    if broken:
-        raise AssertionError("the history breaks the lock's guarantees:\n" + "\n".join(map(str, broken)))
+    violations = [*exclusion(sorted_events), *one_holder(sorted_events), *token_order(sorted_events)]
+    if violations:
+        raise AssertionError("the history breaks the lock's guarantees:\n" + "\n".join(map(str, violations)))
 
 
 def _sorted(events: Iterable[Event]) -> Sequence[Event]:
@@ -197,6 +205,7 @@ def _looks(events: Iterable[Event]) -> list[Event]:
 
 
 def _by_path[Item: (Claim, Event)](items: Iterable[Item]) -> dict[str, list[Item]]:
+    """Group claims or events by their lock's path, and keep their order."""
     groups: dict[str, list[Item]] = defaultdict(list)
     for item in items:
         groups[item.path].append(item)

@@ -21,7 +21,7 @@ def run[T](
 
     Args:
         main: the coroutine.
-        timeout: cancel it after so many seconds.
+        timeout: seconds after which the coroutine is cancelled.
         loop_factory: creates the event loop; default: asyncio's own.
 
     Raises:

@@ -1,4 +1,8 @@
-"""What all real ZooKeeper servers for tests share, and four-letter words."""
+"""
+The base class and errors of the real ZooKeeper servers that tests use, and functions that query such a server.
+
+A *four-letter word* is a plain-text monitoring command, such as ``srvr`` or ``mntr``, that is sent to the client port.
+"""
 
 import socket
 from abc import ABC, abstractmethod

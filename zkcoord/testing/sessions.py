@@ -10,10 +10,11 @@ from zkcoord.errors import ConfigError
 
 _CONNECT_S = 15.0
 
-#: One attempt closes the session, the next confirms it. More are needed if its own client reconnects in between.
+#: The first attempt closes the session, and the next confirms that. More are needed if the session's own client
+#: reconnects in between.
 _TRIES = 10
 
-#: The second client connects with the same ones.
+#: The options that the second client copies from the client whose session it closes.
 _TLS_OPTIONS = "use_ssl ca certfile keyfile keyfile_password verify_certs check_hostname".split()
 
 
@@ -43,16 +44,26 @@ def expire(client: KazooClient | Coordinator | None = None) -> None:
 
 
 def end(identity: tuple[int, bytes], hosts: str, **tls: Any) -> None:
-    """Close the session with this id and password; returns once the server reports that it has ended."""
+    """
+    Close the session whose id and password are in `identity`; returns once the server reports that it has ended.
+
+    Each attempt resumes the session with a second client and stops that client, which closes the session. If the second
+    client gets a new session instead, the old session has ended.
+
+    Raises:
+        ConfigError: the session still existed in the last attempt.
+    """
     for _ in range(_TRIES):
-        second = KazooClient(hosts=hosts, client_id=identity, timeout=_CONNECT_S, **tls)
+        second_client = KazooClient(hosts=hosts, client_id=identity, timeout=_CONNECT_S, **tls)
         try:
-            if not second.start_async().wait(_CONNECT_S):
-                raise second.handler.timeout_exception(f"no server at {hosts} within {_CONNECT_S:.0f} s")
-            new = second.client_id  # stays set if the connection breaks
+            if not second_client.start_async().wait(_CONNECT_S):
+                raise second_client.handler.timeout_exception(
+                    f"no server at {hosts} within {_CONNECT_S:.0f} s"
+                )
+            second_identity = second_client.client_id  # stays set if the connection breaks
         finally:
-            second.stop()
-            second.close()
-        if new is not None and new[0] != identity[0]:
+            second_client.stop()
+            second_client.close()
+        if second_identity is not None and second_identity[0] != identity[0]:
             return
     raise ConfigError(f"cannot expire the session 0x{identity[0]:x}: its client reconnects to it each time")
