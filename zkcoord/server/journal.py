@@ -294,13 +294,13 @@ def compact(folder: Path, zxid: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, env=environment, process_group=0)
 
 
-def _write(fd: int, data: bytes | bytearray, at: int) -> None:
+def _write(fd: int, data: bytes | bytearray, offset: int) -> None:
     """Write all of the data, or raise OSError."""
     unwritten = memoryview(data)
     try:
         while unwritten:
-            written = os.pwrite(fd, unwritten, at)
+            written = os.pwrite(fd, unwritten, offset)
             unwritten = unwritten[written:]
-            at = at + written
+            offset = offset + written
     finally:
         unwritten.release()

@@ -116,9 +116,9 @@ _FIELDS: dict[int, tuple[JuteField, ...]] = {
 # --- writing -----------------------------------------------------------------------------------------------------
 
 
-def encode_file_header(mark: int) -> bytes:
-    """Return the header of a log file. `mark` is a number that distinguishes the file from its copies."""
-    return FILE_HEADER.pack(_MAGIC, _VERSION, mark)
+def encode_file_header(file_identity: int) -> bytes:
+    """Return the header of a log file. `file_identity` is a number that distinguishes the file from its copies."""
+    return FILE_HEADER.pack(_MAGIC, _VERSION, file_identity)
 
 
 def encode_entry(transaction: Transaction, batch: int, is_first: bool) -> bytes:
@@ -304,13 +304,13 @@ class LogReader:
         page_end = -(-self.end // _PAGE_BYTES) * _PAGE_BYTES
         return not self._data[self.end : max(page_end, self.end + _ENTRY.size)].strip(b"\0")
 
-    def _entry(self, at: int) -> bytes | None:
+    def _entry(self, offset: int) -> bytes | None:
         """Return the encoded transaction of the entry at this offset; None if there is no intact entry."""
         data = self._data
-        if at + _ENTRY.size > len(data):
+        if offset + _ENTRY.size > len(data):
             return None
-        checksum, length = _ENTRY.unpack_from(data, at)
-        start = at + _ENTRY.size
+        checksum, length = _ENTRY.unpack_from(data, offset)
+        start = offset + _ENTRY.size
         end = start + length
         if length < _HEADER.size or data[end : end + 1] != _END:
             return None

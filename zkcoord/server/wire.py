@@ -40,9 +40,9 @@ class JuteReader:
 
     __slots__ = ("data", "end", "offset")
 
-    def __init__(self, data: bytes, at: int = 0) -> None:
+    def __init__(self, data: bytes, offset: int = 0) -> None:
         self.data: bytes = data
-        self.offset: int = at
+        self.offset: int = offset
         self.end: int = len(data)
 
     def advance(self, count: int) -> int:

@@ -60,5 +60,5 @@ class Ended:
 
 def compact_here(folder: Path, zxid: int) -> Ended:
     """Write a snapshot in this process, at once: a process of its own takes a second to start."""
-    write_snapshot(folder, load(folder, before=zxid).state)
+    write_snapshot(folder, load(folder, before_zxid=zxid).state)
     return Ended()
