@@ -164,12 +164,14 @@ def check_acl(acl: Sequence[ACL], perm: int, auth: Iterable[Id]) -> None:
 
 def masked(acl: Iterable[ACL]) -> tuple[ACL, ...]:
     """Return an ACL without password hashes, for clients that may not change it."""
-    return tuple(
-        ACL(entry.perms, Id("digest", (entry.id.id or "").split(":", 1)[0] + ":x"))
-        if entry.id.scheme == "digest" and ":" in (entry.id.id or "")
-        else entry
-        for entry in acl
-    )
+    entries = []
+    for entry in acl:
+        user, colon, _ = (entry.id.id or "").partition(":")
+        if entry.id.scheme == "digest" and colon:
+            entries.append(ACL(entry.perms, Id("digest", f"{user}:x")))
+        else:
+            entries.append(entry)
+    return tuple(entries)
 
 
 def client_infos(auth: Iterable[Id]) -> tuple[ClientInfo, ...]:

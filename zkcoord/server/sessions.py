@@ -17,6 +17,12 @@ from zkcoord.server.records import Id
 PASSWORD_BYTES = 16
 NO_PASSWORD = bytes(PASSWORD_BYTES)
 
+# ZooKeeper combines this constant with a session's id to seed the generator of its password.
+_PASSWORD_SEED = 0xB3415C00
+# The parameters of java.util.Random, a linear congruential generator with 48 bits of state.
+_RANDOM_MULTIPLIER = 0x5DEECE66D
+_RANDOM_INCREMENT = 0xB
+
 
 @dataclass(slots=True)
 class ServerConnection:
@@ -75,10 +81,10 @@ def password_of(session_id: int) -> bytes:
     It offers no protection: anyone can compute it from the id, with the algorithm of java.util.Random.
     """
     mask = (1 << 48) - 1
-    seed = (session_id ^ 0xB3415C00 ^ 0x5DEECE66D) & mask
+    seed = (session_id ^ _PASSWORD_SEED ^ _RANDOM_MULTIPLIER) & mask
     password = bytearray()
     while len(password) < PASSWORD_BYTES:
-        seed = (seed * 0x5DEECE66D + 0xB) & mask
+        seed = (seed * _RANDOM_MULTIPLIER + _RANDOM_INCREMENT) & mask
         password += (seed >> 16).to_bytes(4, "little")
     return bytes(password)
 

@@ -183,8 +183,10 @@ class DataTree:
 
     def all_children_number(self, path: str) -> int:
         """Return the number of nodes below a path. Like the real server, "" counts the root too."""
-        if path in ("", "/"):
-            return self.count + (path == "")
+        if path == "":
+            return self.count + 1
+        if path == "/":
+            return self.count
         return sum(1 for _ in self._below(self._must_find(path)))
 
     def _below(self, top: DataNode) -> Iterator[tuple[str, DataNode]]:

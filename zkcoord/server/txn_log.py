@@ -193,8 +193,8 @@ def _read_change(type_: int, reader: JuteReader, session: int) -> Change:
     if type_ == Op.MULTI:
         parts: list[Any] = []
         for _ in range(INT.read(reader)):
-            part = INT.read(reader)
-            parts.append(_read_change(part, JuteReader(BUFFER.read(reader) or b""), session))
+            part_type = INT.read(reader)
+            parts.append(_read_change(part_type, JuteReader(BUFFER.read(reader) or b""), session))
         if any(isinstance(part, Failed) for part in parts):
             # A real server also logs the operations before the one that failed, and does not apply them.
             parts = [part if isinstance(part, Failed) else Failed(Code.OK) for part in parts]
@@ -292,9 +292,10 @@ class LogReader:
             batch = batch_field >> 1
             is_first = batch_field & 1
             # The data of an incomplete entry may itself look like an entry, but has other numbers.
-            if self._zxid < zxid <= self._zxid + data_end // _ENTRY.size and (
-                not self.file_identity or batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
-            ):
+            is_plausible = self._zxid < zxid <= self._zxid + data_end // _ENTRY.size
+            # The unreadable bytes belong to the batch of the last intact entry, or to the next batch.
+            is_later_batch = batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
+            if is_plausible and (not self.file_identity or is_later_batch):
                 return True
             offset += _ENTRY.size + len(body) + len(_END)
         return False

@@ -126,7 +126,10 @@ class WatchTable:
         old_mode = self._modes.pop((watcher, path), None)
         if mode is not None:
             self._modes[watcher, path] = mode
-        self._recursive += (mode is WatchMode.RECURSIVE) - (old_mode is WatchMode.RECURSIVE)
+        if mode is WatchMode.RECURSIVE:
+            self._recursive += 1
+        if old_mode is WatchMode.RECURSIVE:
+            self._recursive -= 1
 
 
 def _self_and_parents(path: str) -> Iterator[str]:
