@@ -67,6 +67,16 @@ def test_same_inputs_give_the_same_outputs() -> None:
     assert run() == run()
 
 
+def test_an_engine_with_a_secret_resumes_a_session_only_with_the_password_that_it_gave() -> None:
+    driver = Driver()
+    driver.engine = ServerEngine(START, Settings(), first_session_id=100, secret=b"secret")
+    session = accepted(driver.connect(1))
+    guessed = session._replace(password=password_of(session.session_id))
+
+    assert accepted(driver.connect(2, session=session)).session_id == session.session_id
+    assert accepted(driver.connect(3, session=guessed)).session_id == 0
+
+
 def test_time_is_the_drivers(driver: Driver) -> None:
     driver.now += 5.5
     reply = driver.reply(1, Op.CREATE2, create("/a"))

@@ -9,6 +9,7 @@ them.
 Source: ZooKeeper 3.8, ``SessionTrackerImpl``, ``ExpiryQueue``.
 """
 
+import hashlib
 import hmac
 from dataclasses import dataclass, field
 
@@ -96,18 +97,27 @@ class SessionTracker:
     Args:
         tick_ms: the length of a tick.
         first_id: the id of the first session.
+        secret: a key for the passwords; None = use those of a real server.
     """
 
-    def __init__(self, tick_ms: int, first_id: int) -> None:
+    def __init__(self, tick_ms: int, first_id: int, secret: bytes | None = None) -> None:
         self.sessions: dict[int, LiveSession] = {}
         self._tick_ms = tick_ms
         self._next_id = first_id
+        self._secret = secret
         # The session ids by the time at which they expire. Each inner dict is an ordered set.
         self._due: dict[int, dict[int, None]] = {}
 
+    def password(self, session_id: int) -> bytes:
+        """Return a session's password. With a secret, it cannot be derived from the id."""
+        plain = password_of(session_id)
+        if self._secret is None:
+            return plain
+        return hashlib.blake2b(plain, key=self._secret, digest_size=len(plain)).digest()
+
     def is_password(self, session_id: int, password: bytes | None) -> bool:
         """Whether this is the password for that id. The session may have ended."""
-        return password is not None and hmac.compare_digest(password, password_of(session_id))
+        return password is not None and hmac.compare_digest(password, self.password(session_id))
 
     def next_id(self) -> int:
         """Return an id for a new session."""
