@@ -1,9 +1,12 @@
 """
-Makes kazoo clients, and wraps the private names of kazoo. Begin with `client`.
+Creates and adapts clients of kazoo, the library through which zkcoord talks to ZooKeeper. Begin with `client`.
 
-- `client` makes a client, with `credentials`, `tls` and a `handler`. `identities` measures its names in ACLs.
+- `client` checks a coordinator's arguments and creates its client, with a `handler` and a `log`. `environment` reads
+  such arguments from variables, and `credentials` parses logins and ACLs. `tls` and `pem` set up encryption.
+- `new_acl` chooses the ACL of new znodes, and `identities` estimates how long the client's names in an ACL are.
 - `servers` orders the hosts, `addresses` looks them up, and `admission` paces the attempts to connect.
-- `private` uses kazoo's private names. On the user's client too, it replaces the method that queues a request, which
-  can block and swallows Ctrl-C.
-- `compatibility` checks those names before the first coordinator, and runs a `self_test` with an untested release.
+- `records` groups kazoo's exceptions, and adds a request that kazoo lacks.
+- `private` wraps kazoo's private names. It replaces the method that queues a request, also on a client that the program
+  has created, because that method can block and swallows Ctrl-C.
+- `compatibility` checks those names before the first coordinator, and runs `self_test` on an untested release of kazoo.
 """

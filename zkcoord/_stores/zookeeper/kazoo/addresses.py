@@ -1,5 +1,5 @@
 """
-The addresses of the servers' host names. An outage of DNS must not cost the session.
+Resolves the servers' host names, and remembers their addresses, so that an outage of DNS does not cost the session.
 
 Each attempt to connect looks its host up again, since servers move. The look-up runs on a thread of its own, and the
 attempt goes to the last known address unless the answer comes at once. A late answer serves the next attempt.
@@ -20,16 +20,16 @@ from zkcoord._stores.zookeeper.kazoo.servers import Address
 
 log = get_logger("session")
 
-#: An attempt waits so many seconds for a new answer, if it has an earlier one to fall back on.
+#: Seconds that an attempt waits for a new answer from DNS, if it has an earlier answer to fall back on.
 AT_ONCE_S = 0.05
 
 
 class _HostName:
     """
-    One host name.
+    One host name, with its last known IP addresses. A name that is itself an IP address is never looked up.
 
     Attributes:
-        ips: from the last answer that had any.
+        ips: the addresses from the last answer that had any.
         error: why the last look-up failed; None if it did not.
     """
 
@@ -39,8 +39,8 @@ class _HostName:
         self._is_literal = _is_ip(host)
         self.ips: list[str] = [host] if self._is_literal else []
         self.error: OSError | None = None
-        self._thread: threading.Thread | None = None
-        self._asked_at = float("-inf")
+        self._thread: threading.Thread | None = None  # the thread of the latest look-up
+        self._asked_at = float("-inf")  # when the latest look-up began
 
     @property
     def is_denied(self) -> bool:
@@ -48,9 +48,13 @@ class _HostName:
         return self.error is not None and self.error.errno == socket.EAI_NONAME
 
     def ask(self) -> None:
-        """Begin a look-up, unless one is under way or has just been made."""
-        is_asking = self._thread is not None and self._thread.is_alive()
-        if not (self._is_literal or is_asking or now() < self._asked_at + AT_ONCE_S):
+        """
+        Start a look-up on a new thread, unless a look-up is in progress or has just been started.
+
+        If no thread can be started and no address is known, do the look-up on the calling thread.
+        """
+        is_in_progress = self._thread is not None and self._thread.is_alive()
+        if not (self._is_literal or is_in_progress or now() < self._asked_at + AT_ONCE_S):
             self._asked_at = now()
             self._thread = None
             thread = threading.Thread(target=self._look_up, name="zkcoord-dns", daemon=True)
@@ -60,31 +64,32 @@ class _HostName:
                 self._look_up()
 
     def wait(self, patience_s: float) -> None:
-        """Wait for the look-up, until it is `patience_s` old."""
+        """Wait for the latest look-up, at most until `timeout_s` after its start."""
         if self._thread is not None:
             self._thread.join(max(0.0, self._asked_at + patience_s - now()))
 
     def _look_up(self) -> None:
+        """Query DNS, which blocks, and update `ips` and `error`. Log it if the host has lost one of its addresses."""
         try:
             answer = socket.getaddrinfo(self.host, self.port, 0, 0, socket.IPPROTO_TCP)
         except OSError as error:
             self.error = error.with_traceback(None)
             return
-        old = self.ips
-        new = list(dict.fromkeys(str(one[4][0]) for one in answer))
-        self.ips = new or old
+        old_ips = self.ips
+        new_ips = list(dict.fromkeys(str(address_info[4][0]) for address_info in answer))
+        self.ips = new_ips or old_ips
         self.error = None
-        if new and (gone := [ip for ip in old if ip not in new]):
-            current = next((ip for ip in new if ip not in old), new[0])
-            log_later(log, "host.moved", logging.INFO, host=self.host, old=gone[0], new=current)
+        if new_ips and (lost_ips := [ip for ip in old_ips if ip not in new_ips]):
+            replacement = next((ip for ip in new_ips if ip not in old_ips), new_ips[0])
+            log_later(log, "host.moved", logging.INFO, host=self.host, old=lost_ips[0], new=replacement)
 
 
 class AddressBook:
     """
-    The addresses of one client's servers. For its connection's thread.
+    The addresses of one client's servers. Only the client's connection thread may use it.
 
     Args:
-        patience_s: longest wait for a look-up before the first connection, when no address is known yet.
+        first_timeout_s: the longest wait for a look-up while no address of any server is known.
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -92,24 +97,29 @@ class AddressBook:
         self._names: dict[tuple[str, int], _HostName] = {}
 
     def addresses_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:
-        """Return the addresses for one round of attempts, in random order. `logger` hears of hosts without any."""
-        is_first = not any(name.ips for name in self._names.values())
+        """
+        Return the addresses for one round of attempts, in random order. Warn on `logger` of each host without an
+        address.
+        """
+        is_none_known = not any(name.ips for name in self._names.values())
         names = [self._name(host.strip(), port) for host, port in hosts]
         for name in names:
             name.ask()
         for name in names:
-            name.wait(self._patience_s if is_first else AT_ONCE_S)
+            name.wait(self._patience_s if is_none_known else AT_ONCE_S)
             if not name.ips:
                 logger.warning("Cannot resolve %s: %s", name.host, name.error or "DNS has not answered yet")
         # If DNS works and denies a name, its old address may belong to another machine by now.
-        works = any(name.ips and name.error is None and not _is_ip(name.host) for name in names)
-        usable = [name for name in names if not (works and name.is_denied)]
-        found = [(name.host, ip, name.port) for name in usable for ip in name.ips]
-        random.shuffle(found)
-        return found
+        is_dns_working = any(name.ips and name.error is None and not _is_ip(name.host) for name in names)
+        usable = [name for name in names if not (is_dns_working and name.is_denied)]
+        addresses = [(name.host, ip, name.port) for name in usable for ip in name.ips]
+        random.shuffle(addresses)
+        return addresses
 
     def current_address(self, host: str, address: tuple[str, int]) -> tuple[str, int]:
-        """Return `address`, unless `host` is known to have moved: then its new one."""
+        """
+        Return `address`, a pair of IP address and port; or a new address of `host`, if the host is known to have moved.
+        """
         name = self._name(host, address[1])
         name.ask()
         name.wait(AT_ONCE_S)
@@ -117,6 +127,7 @@ class AddressBook:
         return address if not ips or address[0] in ips else (random.choice(ips), address[1])
 
     def _name(self, host: str, port: int) -> _HostName:
+        """Return the `_HostName` for a host and port, which is created at its first use."""
         if (host, port) not in self._names:
             self._names[host, port] = _HostName(host, port)
         return self._names[host, port]

@@ -14,10 +14,10 @@ from kazoo.version import __version__
 from zkcoord._runtime import signals
 from zkcoord.errors import ConfigError
 
-#: Any other release must also pass `rehearsal`.
+#: The release of kazoo that zkcoord is tested with. Any other release must also pass `self_test`.
 TESTED_VERSION = "2.11.0"
 
-#: What each session needs, starting from a `KazooClient`.
+#: The private names that every session needs, as attribute paths from a `KazooClient`.
 REQUIRED_NAMES = """
     _call _child_watchers _connection _data_watchers _live _pending _queue _session_id _session_timeout _stopped
     _connection._connect _connection._connection_routine _connection._expand_client_hosts _connection._read_header
@@ -25,7 +25,8 @@ REQUIRED_NAMES = """
     _connection.sasl_options
 """.split()
 
-#: What `session.owned` needs in addition. Without them, kazoo's own loop serves the connection.
+#: The further names that `session.owned` needs to run zkcoord's own loop on kazoo's connection thread. Without them,
+#: kazoo's loop serves the connection.
 FOR_OWN_LOOP = """
     _session_callback _state _connection._connect_attempt _connection._read_response _connection._read_watch_event
     _connection.connection_closed _connection.zk_loop
@@ -34,6 +35,7 @@ FOR_OWN_LOOP = """
 
 @cache
 def _missing() -> frozenset[str]:
+    """Return the required and optional private names that the installed kazoo lacks."""
     client = KazooClient()  # never started
     missing = {name for name in ("AUTH_XID", "WATCH_XID") if not hasattr(connection, name)}
     for name in (*REQUIRED_NAMES, *FOR_OWN_LOOP):
@@ -61,12 +63,17 @@ def check() -> None:
             raise _unfit(f"its connection works in another way: {error!r}") from error
 
 
-def _unfit(why: str) -> ConfigError:
+def _unfit(reason: str) -> ConfigError:
+    """Return the error that says why zkcoord cannot use the installed kazoo, and what to install."""
     return ConfigError(
-        f"zkcoord cannot use kazoo {__version__} ({why}): pip install kazoo=={TESTED_VERSION}, or upgrade zkcoord"
+        f"zkcoord cannot use kazoo {__version__} ({reason}): pip install kazoo=={TESTED_VERSION}, or upgrade zkcoord"
     )
 
 
 def allows_own_loop() -> bool:
-    """Whether zkcoord may replace the loop of kazoo's connection thread. `rehearsal` does not try that."""
+    """
+    Return whether zkcoord may replace the loop of kazoo's connection thread.
+
+    That is only allowed with the tested release, because `self_test` does not cover it.
+    """
     return __version__ == TESTED_VERSION and not _missing()

@@ -40,8 +40,9 @@ from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 #: A socket with one of these events counts as ready: the next read or write raises the error.
 _FAILED = _platform.POLL_FAILED
 
-#: How long a new client waits for one of several hosts to accept TCP, in seconds: its first lock is waiting, perhaps
-#: with a short timeout. `ServerOrder.begin_attempt` says which attempts have this limit.
+#: How long a new client waits for one of several hosts to accept TCP, in seconds. It is short because the client's
+#: first lock is waiting, perhaps with a short timeout. `ServerOrder.begin_attempt` says which attempts have this
+#: timeout.
 _FIRST_ROUND_S = 0.5
 
 log = get_logger("session")
@@ -55,17 +56,23 @@ class CallbackQueue(SimpleQueue[Any]):
 
 
 class _GreenCallbackQueue:
-    """As `CallbackQueue`, under gevent. kazoo's worker would swallow the exception of a signal handler."""
+    """
+    The queue of one of kazoo's worker threads under gevent.
+
+    It wraps each callback, because kazoo's worker would swallow the exception of a signal handler.
+    """
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self.put = self._queue.put
 
     def get(self) -> Any:
+        """Wait for the next callback, and return it wrapped in `_run`. kazoo's marker to stop is returned as it is."""
         call = clock.get_until(self._queue, None)
         return partial(self._run, call) if callable(call) else call
 
     def _run(self, call: Callable[[], object]) -> None:
+        """Run a callback. Forward a signal handler's exception to the main greenlet, and raise any other."""
         try:
             call()
         except BaseException as error:
@@ -84,6 +91,7 @@ class _Condition(BriefMutex):  # type: ignore[misc, unused-ignore]
         self._waiters: deque[SimpleQueue[None]] = deque()
 
     def wait(self, timeout: float | None = None) -> None:
+        """Release the mutex, wait for `notify_all` or for `timeout` seconds, and acquire the mutex again."""
         waiter: SimpleQueue[None] = SimpleQueue()
         self._waiters.append(waiter)
         try:
@@ -103,11 +111,13 @@ class QuickHandler(SequentialThreadingHandler):
     """
     kazoo's threading handler with a faster `select`, results that survive Ctrl-C, and quicker watchers for zkcoord.
 
-    A handler of kazoo's own class gets this one while `session.borrowed` uses its client. It may get its own
-    one back during a call, after which ``super()`` would fail.
+    While zkcoord uses a client that the program has created, `session.borrowed` changes the class of its handler from
+    kazoo's to this one. The class may be changed back during a call, after which ``super()`` would fail. So the methods
+    name their classes explicitly.
     """
 
     def async_result(self) -> Any:
+        """Return a new future for a request, whose condition Ctrl-C cannot leave locked."""
         return AsyncResult(self, _Condition, KazooTimeoutError)
 
     def dispatch_callback(self, callback: Any) -> None:
@@ -122,6 +132,11 @@ class QuickHandler(SequentialThreadingHandler):
             log.exception("watch.failed", watcher=repr(callback.func))
 
     def select(self, *args: Any, **kwargs: Any) -> Any:
+        """
+        Wait for sockets, with the arguments and result of `select.select`.
+
+        Under gevent, a greenlet that a forked child has inherited is suspended here for good.
+        """
         if not green.has_adopted_patches:
             return QuickHandler._select(self, *args, **kwargs)
         greenlets.mark_as_own()  # also the connection's thread of a borrowed client
@@ -131,6 +146,10 @@ class QuickHandler(SequentialThreadingHandler):
             greenlets.stop_if_inherited()
 
     def _select(self, *args: Any, **kwargs: Any) -> Any:
+        """
+        Wait for sockets with `_poll` where possible, and else with kazoo's method. Buffered TLS data counts as
+        readable.
+        """
         if kwargs or not _platform.has_poll():
             if args and (decrypted := _decrypted(args[0])):
                 return decrypted, [], []
@@ -140,8 +159,11 @@ class QuickHandler(SequentialThreadingHandler):
 
 def is_unmodified(handler: object) -> bool:
     """Whether a handler can become a `QuickHandler` without losing anything: its class is kazoo's, and not patched."""
-    home = getattr(SequentialThreadingHandler.select, "__globals__", {}).get("__name__")
-    return type(handler) is SequentialThreadingHandler and home == SequentialThreadingHandler.__module__
+    defining_module = getattr(SequentialThreadingHandler.select, "__globals__", {}).get("__name__")
+    return (
+        type(handler) is SequentialThreadingHandler
+        and defining_module == SequentialThreadingHandler.__module__
+    )
 
 
 class OwnedClientHandler(QuickHandler):
@@ -149,11 +171,15 @@ class OwnedClientHandler(QuickHandler):
     The handler of clients that zkcoord creates.
 
     Args:
-        connect_timeout_s: timeout for connecting to one host, and for each answer while the session is established.
+        connect_timeout_s: timeout for connecting to one host, and for each reply while the session is being
+            established.
         new_context: makes a TLS context for each connection, so that renewed certificates are used; None = no TLS.
 
     Attributes:
-        needs_session: tells whether the client is running and has no session. Only then may it wait longer.
+        addresses: resolves the servers' host names.
+        servers: orders the servers, and adapts the timeouts.
+        needs_session: returns whether the client is running and has no session. Only then may it wait for a reply for
+            more than one `connect_timeout_s`.
     """
 
     queue_impl: Any = CallbackQueue
@@ -169,15 +195,17 @@ class OwnedClientHandler(QuickHandler):
         self.servers = ServerOrder()
         self.needs_session: Callable[[], bool] = lambda: False
         self._new_context = new_context
-        self._is_connecting = False
-        self._host = ""  # the latest one
-        self._address: object = None  # the same
+        self._is_connecting = False  # true from `create_connection` until the session is established
+        self._host = ""  # the host name of the latest attempt
+        self._address: object = None  # the IP address and port of the latest attempt
 
     def start(self) -> None:
+        """Start kazoo's worker threads, but remove the exit hook that would wait for them."""
         super().start()
         atexit.unregister(self.stop)
 
     def spawn(self, func: Callable[..., object], *args: Any, **kwargs: Any) -> threading.Thread:
+        """Run a function on a new daemon thread that is marked as one of zkcoord's, and return the thread."""
         thread = process.mark_as_own(threading.Thread(target=func, args=args, kwargs=kwargs, daemon=True))
         thread.start()
         return thread
@@ -204,14 +232,19 @@ class OwnedClientHandler(QuickHandler):
             greenlets.stop_if_inherited()
 
     def select(self, *args: Any, **kwargs: Any) -> Any:
-        """Like `QuickHandler.select`, with this handler's timeout until the session is established."""
-        if len(args[0]) > 1:  # kazoo waits for replies and for requests, so it is established
+        """
+        Wait for sockets, as `select.select` does, but with this handler's timeout until the session is established.
+
+        kazoo's positional arguments are the readers, the writers, the error sockets and the timeout. If a request for a
+        new session gets no reply in time, that is recorded in `servers`.
+        """
+        # Once the session is established, kazoo waits on two sockets: for replies, and for new requests.
+        if len(args[0]) > 1:
             self._is_connecting = False
         if not self._is_connecting or len(args) != 4:
             return super().select(*args, **kwargs)
-        for _ in range(
-            self.servers.timeout_multiplier
-        ):  # in parts, so that a stop does not wait for all of them
+        # Wait in parts, so that stopping the client does not have to wait for all of them.
+        for _ in range(self.servers.timeout_multiplier):
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
             if not self.needs_session() or any(ready):
                 return ready
@@ -227,7 +260,12 @@ def _decrypted(readers: Sequence[Any]) -> list[Any]:
 def _poll(
     readers: Sequence[Any], writers: Sequence[Any], _errors: Sequence[Any], timeout_s: float | None = None
 ) -> tuple[list[Any], list[Any], list[Any]]:
-    """As `select.select`, for one or two sockets. kazoo calls it several times for each request, so keep it cheap."""
+    """
+    Return the readable sockets, the writable sockets and an empty list, as a `select.select` that uses ``poll``.
+
+    Buffered TLS data counts as readable. kazoo calls this several times for each request, with one or two sockets, so
+    keep it cheap.
+    """
     poller = select.poll()
     sockets = {}
     readable = []

@@ -1,11 +1,16 @@
 """
-How long the names are under which the servers know a client.
+Estimates the sizes of a client's *identities*: the pairs of scheme and name under which the servers know the client.
 
-The servers are not asked: ZooKeeper 3.6 lacks ``whoAmI``, and closes the connection after an unknown request.
-That would fail the requests of other threads, and end the watches of a borrowed client.
-So a certificate counts even if the server does not ask for it, and one that a proxy adds is not seen.
+The servers replace an ACL entry of the scheme ``auth`` by one entry for each identity. So a create can grow on the
+server, and the identities count towards the limit on its size.
 
-Source: ZooKeeper's authentication providers. That for certificates uses Java's ``X500Principal.getName`` (RFC 2253).
+The servers are not asked: ZooKeeper 3.6 lacks ``whoAmI``, and closes the connection after an unknown request. That
+would fail the requests of other threads, and end the watches of a kazoo client that the program shares with zkcoord. So
+a certificate counts even if the server does not ask for it, and a certificate that a proxy adds is not seen.
+
+The names follow ZooKeeper's authentication providers. For a certificate, the name is its subject as Java's
+``X500Principal.getName`` writes it (RFC 2253). The functions at the end parse the certificate's DER encoding for that.
+In DER, each *element* consists of a tag byte, a length, and the content.
 """
 
 import os
@@ -18,14 +23,14 @@ from kazoo.client import KazooClient
 
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 
-#: Assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot double the
-#: size of a request, so with one ``auth`` entry for each znode, this guess alone refuses nothing.
+#: The size that is assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot
+#: double the size of a request, so with one ``auth`` entry for each znode, this guess alone gets no request refused.
 _UNKNOWN_BYTES = 28
 
-#: Behind the user of a digest: a colon, and a SHA-1 hash in base64.
+#: The size of what follows the user in a digest identity: a colon, and a SHA-1 hash in base64.
 _HASH_BYTES = 29
 
-#: Credentials of these schemes add no identity to an ACL. A certificate counts with or without one.
+#: Credentials of these schemes add no identity to an ACL. A certificate counts with or without an ``x509`` credential.
 _NAMELESS = ("ensemble", "ip", "x509")
 
 #: The attributes of a subject that have a keyword, by their object identifiers.
@@ -44,7 +49,7 @@ _KEYWORDS = {
 #: The encodings of DER's strings, by their tags.
 _ENCODINGS = {12: "utf-8", 19: "ascii", 20: "latin-1", 22: "ascii", 30: "utf-16-be"}
 
-#: The tag of a certificate's first field, which is optional.
+#: The tag of a certificate's first field, its version, which is optional.
 _VERSION = 0xA0
 
 
@@ -56,14 +61,18 @@ class Identities:
         self._subject_bytes = _UNKNOWN_BYTES
 
     def read_certificate(self) -> None:
-        """Note the subject of a new connection, since the file may be replaced or deleted while that lasts."""
+        """
+        Record the size of the subject of the client's certificate. If the file cannot be read, keep the previous size.
+
+        Call this for each new connection, since the file may be replaced or deleted while the connection lasts.
+        """
         path = self._client.certfile
         if self._client.use_ssl and path and os.path.isfile(path):  # a pipe would block
             with suppress(OSError, ValueError, IndexError), open(path, "rb") as file:
                 self._subject_bytes = len(subject_of(file.read()).encode())
 
     def sizes(self) -> list[int]:
-        """Return the bytes of each identity's scheme and name together."""
+        """Return the size of each identity in bytes, scheme and name together."""
         client = self._client
         sizes = []
         for scheme, credential in list(client.auth_data):
@@ -82,26 +91,36 @@ class Identities:
 def subject_of(pem: bytes) -> str:
     """Return the subject of a file's first certificate, as ZooKeeper writes it."""
     der = b64decode(re.findall(rb"(?m)^(?:\xef\xbb\xbf)?-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
-    signed, *_ = _parts(der)
+    signed_part, *_ = _parts(der)
     _serial, _algorithm, _issuer, _validity, subject, *_ = (
-        one for one in _parts(signed) if one[0] != _VERSION
+        element for element in _parts(signed_part) if element[0] != _VERSION
     )
     names = ["+".join(map(_attribute, _parts(name))) for name in _parts(subject)]
     return ",".join(reversed(names))
 
 
 def _attribute(element: bytes) -> str:
-    kind, value = _parts(element)
-    identifier = _dotted(kind[_content(kind)])
+    """
+    Format one attribute of a subject, such as ``CN=alice``, from its DER element.
+
+    The value is written in hexadecimal if the attribute has no keyword, or the value is not of a known string type.
+    """
+    type_element, value = _parts(element)
+    identifier = _dotted(type_element[_content(type_element)])
     if identifier not in _KEYWORDS or value[0] not in _ENCODINGS:
         return f"{_KEYWORDS.get(identifier, identifier)}=#{value.hex()}"
     text = value[_content(value)].decode(_ENCODINGS[value[0]], "replace")
-    escaped = re.sub(r'[,=+<>#;"\\]|^ +| +$', lambda found: "\\" + "\\".join(found[0]), text)
+    escaped = re.sub(r'[,=+<>#;"\\]|^ +| +$', lambda match: "\\" + "\\".join(match[0]), text)
     return f"{_KEYWORDS[identifier]}={escaped}"
 
 
 def _dotted(identifier: bytes) -> str:
-    """Decode an object identifier: numbers in base 128, of which the first holds two."""
+    """
+    Decode a DER object identifier to a text such as ``2.5.4.3``.
+
+    Each number is written in base 128, with the high bit set on all its bytes but the last. The first encoded number
+    combines two, as ``40 * first + second``.
+    """
     numbers = [0]
     for byte in identifier:
         numbers[-1] = numbers[-1] << 7 | byte & 0x7F
@@ -113,15 +132,20 @@ def _dotted(identifier: bytes) -> str:
 
 def _parts(element: bytes) -> Iterator[bytes]:
     """Yield the elements of a DER sequence or set."""
-    rest = element[_content(element)]
-    while rest:
-        end = _content(rest).stop
-        yield rest[:end]
-        rest = rest[end:]
+    remaining = element[_content(element)]
+    while remaining:
+        end = _content(remaining).stop
+        yield remaining[:end]
+        remaining = remaining[end:]
 
 
 def _content(element: bytes) -> slice:
-    """Return where a DER element's content is: behind its tag, and its length in the short or long form."""
+    """
+    Return the slice of a DER element that is its content, which follows the tag and the length.
+
+    A length below 0x80 is one byte. Otherwise that byte is 0x80 plus the number of following bytes that contain the
+    length.
+    """
     if element[1] < 0x80:
         return slice(2, 2 + element[1])
     start = 2 + element[1] - 0x80

@@ -1,4 +1,9 @@
-"""kazoo's DEBUG records contain whole requests with their credentials, so zkcoord drops those of its own clients."""
+"""
+The logger for the kazoo clients that zkcoord creates.
+
+It drops kazoo's DEBUG records, which contain whole requests with their credentials. It also remembers kazoo's last
+warning, so that an error message can say why there is no connection.
+"""
 
 import logging
 import sys
@@ -11,7 +16,12 @@ from zkcoord._stores.zookeeper.kazoo.tls import describe_tls_error
 
 
 class _Logger(logging.Logger):
-    """kazoo logs each error that it swallows, so this sees a signal handler's exception, even if logging is off."""
+    """
+    A logger that, under gevent, passes on the exception of a signal handler which kazoo has caught.
+
+    kazoo logs each error that it swallows, and each logging call begins with `isEnabledFor`. So that method sees the
+    exception even if logging is off.
+    """
 
     def isEnabledFor(self, level: int) -> bool:
         if level >= logging.WARNING:
@@ -23,9 +33,12 @@ class KazooLog:
     """
     The logger for a `KazooClient` made by zkcoord. It drops records that may contain credentials.
 
-    `write` calls a function that emits a record, perhaps on another thread.
+    Args:
+        is_encrypted: whether the client uses TLS.
+        write: is given a function that emits one record, and calls it, perhaps later on another thread.
 
     Attributes:
+        logger: the logger to pass to the client.
         last_warning: kazoo's newest warning, such as "Cannot resolve zk1: …", which explains why there is no
             connection; empty if there was none.
         tls_problem: why TLS failed, if that warning was about TLS. Contains no host.
@@ -43,11 +56,17 @@ class KazooLog:
         self.logger.addFilter(self._keep)
 
     def _keep(self, record: logging.LogRecord) -> bool:
+        """
+        Filter a record of kazoo: drop it if it is below INFO, and otherwise emit it through `write`.
+
+        A warning or error is stored in `last_warning`, and lowered to INFO. The result is always False, so that
+        `logging` does not emit the record itself.
+        """
         if record.levelno < logging.INFO:
             return False
         if record.levelno >= logging.WARNING:
             self.last_warning = record.getMessage()
-            errors = [one for one in record.args or () if isinstance(one, BaseException)]
+            errors = [argument for argument in record.args or () if isinstance(argument, BaseException)]
             self.tls_problem = describe_tls_error(errors[0]) if errors and self._is_encrypted else ""
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
             record.levelno = logging.INFO

@@ -1,4 +1,8 @@
-"""Loads certificates and keys, for clients and for ``zkcoord serve``. OpenSSL's own errors name no file or cause."""
+"""
+Loads certificates and keys from PEM files into a TLS context, for clients and for ``zkcoord serve``.
+
+OpenSSL's own errors name neither the file nor the cause, so this module examines the files to say what is wrong.
+"""
 
 import codecs
 import re
@@ -9,50 +13,62 @@ from zkcoord.errors import ConfigError
 
 
 def load_authorities(context: ssl.SSLContext, ca: str) -> None:
-    """Trust all certificates in a file. Refuse one of which OpenSSL would skip a part, which it does in silence."""
+    """
+    Make `context` trust all certificates in the file `ca`.
+
+    Raises:
+        ConfigError: the file cannot be loaded, or OpenSSL would silently skip a part of it.
+    """
     data = settings.read_file("ca", ca)
-    refusal = f"ca={ca!r} is not a PEM file with certificates: it"
+    message_start = f"ca={ca!r} is not a PEM file with certificates: it"
     if flaw := _flaw(data):
-        raise ConfigError(f"{refusal} {flaw}")
+        raise ConfigError(f"{message_start} {flaw}")
     try:
         context.load_verify_locations(ca)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{refusal} {_lack(data, 'CERTIFICATE') or f'is damaged ({error})'}") from error
+        raise ConfigError(
+            f"{message_start} {_lack(data, 'CERTIFICATE') or f'is damaged ({error})'}"
+        ) from error
 
 
 def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password: str | None) -> None:
-    """Load a certificate with its key. Without a `password`, OpenSSL asks for it on the terminal."""
+    """
+    Load a certificate and its private key into `context`; raise `ConfigError` if that fails.
+
+    If the key is encrypted and `password` is None, OpenSSL asks for the password on the terminal.
+    """
     certificate = settings.read_file("certfile", certfile)
     key = settings.read_file("keyfile", keyfile)
     if isinstance(password, str):
-        password = password.rstrip("\r\n")  # as read from a file
+        password = password.rstrip("\r\n")  # it may have been read from a file
     try:
         context.load_cert_chain(certfile, keyfile, password)
         return
     except (OSError, ValueError, TypeError) as error:
         problem = getattr(error, "strerror", None) or type(error).__name__
-    both = f"certfile={certfile!r} and keyfile={keyfile!r} are not PEM files that belong together"
+    message = f"certfile={certfile!r} and keyfile={keyfile!r} are not PEM files that belong together"
     for name, data, label in (("certfile", certificate, "CERTIFICATE"), ("keyfile", key, "PRIVATE KEY")):
-        if why := _flaw(data) or _lack(data, label):
-            raise ConfigError(f"{both}: {name} {why}")
+        if flaw := _flaw(data) or _lack(data, label):
+            raise ConfigError(f"{message}: {name} {flaw}")
     if b"ENCRYPTED" in key:
-        both += ", or keyfile_password does not match"
+        message += ", or keyfile_password does not match"
         if isinstance(password, str) and (stray := settings.describe_stray_characters(password)):
-            both += f" (it has {stray})"
-    raise ConfigError(f"{both}: {problem}")
+            message += f" (it has {stray})"
+    raise ConfigError(f"{message}: {problem}")
 
 
 def _lack(data: bytes, label: str) -> str:
-    for end in ("BEGIN", "END"):
-        if not re.search(f"-----{end} [A-Z ]*{label}-----".encode(), data):
-            return f"has no line -----{end} {label}-----"
+    """Describe which BEGIN or END line for `label`, such as ``CERTIFICATE``, the data lacks; empty if it has both."""
+    for boundary in ("BEGIN", "END"):
+        if not re.search(f"-----{boundary} [A-Z ]*{label}-----".encode(), data):
+            return f"has no line -----{boundary} {label}-----"
     return ""
 
 
 def _flaw(data: bytes) -> str:
-    """Say what keeps OpenSSL from reading all of a file; empty if nothing is seen."""
+    """Describe what keeps OpenSSL from reading all of a PEM file's data; empty if no known flaw is found."""
     data = re.sub(rb"(?m)^[ \t]*#[^\r\n]*", b"#", data.removeprefix(codecs.BOM_UTF8))  # comments do no harm
-    for pattern, what in (
+    for pattern, description in (
         (rb"\A\s*\Z", "is empty"),
         (rb"\A(\xff\xfe|\xfe\xff)|-\0-\0", "is saved as UTF-16: save it as UTF-8"),
         (rb"\0|\A\x30[\x81\x82]", "is binary, such as DER, PKCS#12 or JKS: convert it to PEM"),
@@ -70,8 +86,8 @@ def _flaw(data: bytes) -> str:
         (rb"-----BEGIN[^-]*-----[^-:]*\n\s*\n", "has blank lines between BEGIN and END"),
     ):
         if re.search(pattern, data):
-            return what
-    begins = re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)
-    if len(begins) < len(re.findall(rb"-----END|END CERTIFICATE", data)):
+            return description
+    begin_lines = re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)
+    if len(begin_lines) < len(re.findall(rb"-----END|END CERTIFICATE", data)):
         return "has an -----END whose line -----BEGIN is missing or damaged"
     return ""

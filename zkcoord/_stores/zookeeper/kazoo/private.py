@@ -1,10 +1,11 @@
 """
-Functions that use private names of kazoo. Other code uses them only in `kazoo`.
-
-`kazoo.fit` refuses a release of kazoo that changes one of them.
+Wraps private names of kazoo in functions. `compatibility` refuses a release of kazoo that changes one of these names.
 
 They are needed because kazoo's public methods can block forever while disconnected, and run callbacks on the thread
 that also runs users' callbacks.
+
+A kazoo client has one *connection thread*, which does all its I/O. To send a request, a caller appends it to the
+client's queue, and *wakes* that thread by writing one byte to a socket pair.
 """
 
 import socket
@@ -22,26 +23,27 @@ from zkcoord import _platform
 from zkcoord._runtime import process
 from zkcoord._stores.zookeeper.kazoo.records import full_path
 
-#: Flags to send without blocking, and without a SIGPIPE: programs that may be piped into `head` let that end them.
+#: Flags to send without blocking, and without a SIGPIPE. Programs that may be piped into `head` let that signal end
+#: them.
 NONBLOCKING_SEND_FLAGS: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 
 #: In these states, kazoo fails a new request at once.
 _REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
 
-#: With this many requests queued, wake-ups are sent in bulk. A few hundred single bytes fill kazoo's socket, and then
-#: its own ``stop()`` could block forever.
+#: With more requests queued than this, wake-ups are sent in bulk. A few hundred single bytes fill kazoo's socket, and
+#: then its own ``stop()`` could block forever.
 _MOST_SINGLE_WAKES = 64
 
 
 def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
     """
-    Make the client queue all its requests as the locks do, unless its owner has replaced that method.
+    Make the client queue all its requests with `_enqueue`, unless its ``_call`` has already been replaced.
 
     kazoo's ``_call`` wakes its thread inside a bare ``except:``, which swallows Ctrl-C. Its ``send`` also blocks once
     some hundred requests wait, which lasts for a whole outage.
 
     Args:
-        wake_later: has another thread call `wake` for one request, if that was not done here.
+        wake_later: called for each request that was queued without a wake-up. It must make another thread call `wake`.
     """
     if getattr(client._call, "__globals__", {}).get("__name__") == "kazoo.client":
         vars(client)["_call"] = partial(_enqueue, client, wake_later)
@@ -57,18 +59,27 @@ def restore_call(client: KazooClient) -> None:
 
 
 def _wake_surely(client: KazooClient, count: int) -> None:
+    """Wake the connection thread for `count` requests. Unlike `wake`, block while the socket's buffer is full."""
     wake_socket = client._connection._write_sock
     if wake_socket is not None:
         with suppress(OSError):  # The client was closed.
             wake_socket.sendall(b"\0" * count)
 
 
-def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any, answer: Any) -> object:
+def _enqueue(
+    client: KazooClient, wake_later: Callable[[], object], request: Any, async_result: Any
+) -> object:
+    """
+    Queue a request and wake the connection thread, without blocking. This replaces kazoo's ``_call``.
+
+    kazoo later sets the reply on `async_result`. If the thread is not woken here, even because of an exception,
+    `wake_later` is called. In a state in which the client refuses requests, kazoo's own method fails the request.
+    """
     if client.client_state in _REFUSING:
-        return type(client)._call(client, request, answer)
+        return type(client)._call(client, request, async_result)
     is_woken = False
     try:
-        client._queue.append((request, answer))
+        client._queue.append((request, async_result))
         is_woken = len(client._queue) <= _MOST_SINGLE_WAKES and wake(client)
     finally:
         if not is_woken:
@@ -78,16 +89,18 @@ def _enqueue(client: KazooClient, wake_later: Callable[[], object], request: Any
 
 def send_request(client: KazooClient, request: Any) -> Any:
     """Send a request for which kazoo has no method. Returns kazoo's ``IAsyncResult``."""
-    answer = client.handler.async_result()
-    client._call(request, answer)
-    return answer
+    async_result = client.handler.async_result()
+    client._call(request, async_result)
+    return async_result
 
 
 def sync(client: Any, path: str) -> Any:
     """
-    As ``sync_async``, without the path in the answer.
+    Send a ``sync``, which makes the server catch up with the leader. Returns kazoo's ``IAsyncResult``.
 
-    That method passes its answer through a `queue.Queue`, which Ctrl-C can leave locked for all users of the client.
+    kazoo's ``sync_async`` passes its reply through a `queue.Queue`, which Ctrl-C can leave locked for all users of the
+    client. So that method is only used if `client` is a wrapper instead of a `KazooClient`. Do not rely on the path in
+    the reply.
     """
     return (
         send_request(client, Sync(full_path(client, path)))
@@ -101,7 +114,7 @@ def wake(client: KazooClient, count: int = 1) -> bool:
     Wake kazoo's connection thread to send `count` requests. Never blocks.
 
     kazoo sends one request for each byte that it reads from a socket pair. Additional bytes do no harm. Returns False
-    if the socket's buffer had no room for all bytes.
+    if the socket's buffer was too full for all bytes; otherwise True, also if the socket is closed.
     """
     wake_socket = client._connection._write_sock
     if wake_socket is None:
@@ -113,7 +126,8 @@ def wake(client: KazooClient, count: int = 1) -> bool:
         else (NONBLOCKING_SEND_FLAGS,)
     )
     try:
-        return wake_socket.send(b"\0" * count, *options) in (count, None)  # None: see `session.owned`
+        # The result is None if `session.owned` has replaced the socket.
+        return wake_socket.send(b"\0" * count, *options) in (count, None)
     except BlockingIOError:
         return False
     except OSError as error:
@@ -141,13 +155,13 @@ def will_not_reconnect(client: KazooClient) -> bool:
     if is_stopped(client):
         return True
     routine = client._connection._connection_routine
-    # `is_live` first, because it is faster; it is only true while the thread runs.
+    # Check `is_live` first, because it is faster; it is only true while the thread runs.
     return not is_live(client) and routine is not None and not routine.is_alive()
 
 
 def is_inherited(client: KazooClient) -> bool:
-    """Whether this is a forked child, and the client is connected in its parent: only there its thread runs."""
-    # None if the client has connected before `start` has stored it.
+    """Whether this is a forked child, and the client was connected in its parent, where alone its thread runs."""
+    # The thread is None if the client has connected before `start` has stored the thread.
     routine = client._connection._connection_routine
     return is_live(client) and routine is not None and not process.runs_in_this_process(routine)
 
@@ -173,7 +187,7 @@ def is_connection_thread(client: KazooClient, thread: threading.Thread) -> bool:
 
 
 def pause(client: KazooClient, seconds: float) -> None:
-    """Sleep, but not beyond the client's stop."""
+    """Sleep for `seconds`, or until the client is stopped."""
     client._stopped.wait(seconds)
 
 
@@ -188,7 +202,7 @@ def has_session(client: KazooClient) -> bool:
 
 
 def forget_session(client: KazooClient) -> None:
-    """Between two attempts to connect: make the next one ask for a new session."""
+    """Make the next attempt to connect request a new session. Call this only between two attempts."""
     client._session_id = None
 
 

@@ -1,4 +1,8 @@
-"""What kazoo lacks: some requests, paths with the chroot, and what its exceptions mean for a request."""
+"""
+Adds what kazoo lacks: what its exceptions mean for a request, the request that creates a container, and full paths.
+
+A *full path* begins with the client's chroot, the znode that the client sees as ``/``.
+"""
 
 from collections.abc import Iterable
 
@@ -51,15 +55,24 @@ class CreateContainer(Create2):
 
 
 def transaction_error_of(answers: Iterable[object]) -> Exception | None:
-    """Return the error that made a transaction fail, if it did; its other operations have errors, too."""
-    failures = [answer for answer in answers if isinstance(answer, Exception)]
-    bystanders = exceptions.RolledBackError | exceptions.RuntimeInconsistency
-    causes = [one for one in failures if not isinstance(one, bystanders)]
+    """
+    Return the error that made a transaction fail, or None if it succeeded.
+
+    `results` has the result of each operation. If one operation fails, all the others report errors too, which only say
+    that they were not applied.
+    """
+    failures = [result for result in answers if isinstance(result, Exception)]
+    follow_up_errors = exceptions.RolledBackError | exceptions.RuntimeInconsistency
+    causes = [failure for failure in failures if not isinstance(failure, follow_up_errors)]
     return next(iter(causes or failures), None)
 
 
 def with_denied_znode(error: Exception, znode: str, permission: str) -> Exception:
-    """If an ACL has refused a request, note on the error which znode's it was, by its full path. Return the error."""
+    """
+    Return `error`. If it is a `NoAuthError` without a message, first give it a message that names the ACL.
+
+    `znode` is the full path of the znode whose ACL has refused the request, and `permission` is what it denies.
+    """
     if isinstance(error, exceptions.NoAuthError) and not error.args:
         error.args = (f"the ACL of {znode} denies {permission}",)
     return error

@@ -1,4 +1,4 @@
-"""The order in which a client of zkcoord tries the servers, and how long it waits for each."""
+"""The order in which a kazoo client that zkcoord has created tries the servers, and how long it waits for each."""
 
 from collections import Counter
 from collections.abc import Hashable
@@ -6,66 +6,74 @@ from collections.abc import Hashable
 #: Host name, IP address and port.
 Address = tuple[str, str, int]
 
-#: So many requests for a new session may stay unanswered by chance. After more, a client waits so many times as long.
+#: This many requests for a new session may stay unanswered by chance.
 _BY_CHANCE = 2
+#: If the servers seem slow, a client waits this many connect timeouts for a new session.
 _PATIENT = 4
 
 
 class ServerOrder:
     """
-    What a connection knows of its servers.
+    Orders one client's server addresses, and adapts its timeouts to how earlier attempts went.
 
     Attributes:
-        has_choice: whether there is another address to go to. One host name can have several.
-        latest: the server of the latest connection.
+        has_other_address: whether there is more than one server to connect to. One host name can stand for several.
+        latest: the server of the latest connection; None before the first connection.
     """
 
     def __init__(self) -> None:
         self.has_other_address: bool = False
         self.latest: Address | None = None
         self._attempts = 0
-        self._most_dead = 0
-        self._minority = 0
-        self._unanswered: Counter[Hashable] = Counter()  # each server's, since the latest connection
+        self._most_dead = 0  # how many of the first attempts get a shorter timeout
+        self._minority = 0  # half the number of servers, rounded down
+        # How many requests for a new session each server has left unanswered since the latest connection.
+        self._unanswered: Counter[Hashable] = Counter()
 
     @property
     def timeout_multiplier(self) -> int:
         """
         How many connect timeouts a server gets to answer a request for a new session.
 
-        That is a write, which a slow disk delays on all servers, and each retry adds another. A minority that does not
-        answer may just be frozen, and is passed as quickly as ever.
+        Creating a session is a write, which a slow disk delays on all servers, and each retry adds another write. So
+        the wait is longer once a majority has not answered. A minority that does not answer may just be frozen, and
+        gets the usual timeout.
         """
         is_slow = len(self._unanswered) > self._minority and self._unanswered.total() > _BY_CHANCE
         return _PATIENT if is_slow else 1
 
     def record_no_reply(self, server: Hashable) -> None:
-        """Note that a server has accepted the connection, but not answered a request for a new session in time."""
+        """Record that a server has accepted the connection, but not answered a request for a new session in time."""
         self._unanswered[server] += 1
 
     def record_connected(self, server: Address) -> None:
-        """Note that a server has let the client in."""
+        """Record that the client has connected to a server."""
         self.latest = server
         self._unanswered.clear()
 
     def begin_attempt(self) -> bool:
         """
-        Count an attempt to connect, and return whether it is to be cut short.
+        Count an attempt to connect, and return whether it should get a shorter timeout.
 
-        A new client hurries past as many addresses as can be dead in an ensemble that has a quorum. If the next one is
-        slow too, so is the network.
+        A client that has never connected hurries past as many addresses as can be dead in an ensemble that has a
+        quorum. If the next address is slow too, the network is slow.
         """
         self._attempts += 1
         return self.latest is None and self._attempts <= self._most_dead
 
     def in_order(self, found: list[Address]) -> list[Address]:
-        """Return the addresses to try; last the one that was just left, since it may be silent."""
+        """
+        Return the addresses in the order in which to try them, and update the number of servers from them.
+
+        The server of the latest connection comes last, since it may have stopped answering. The others keep their
+        order.
+        """
         # The IPv4 and the IPv6 address of a name, such as localhost, are one server.
         servers = {(ip, port) for _, ip, port in found}
-        in_six = sum(":" in ip for ip, _ in servers)
+        ipv6_count = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in found}
-        count = max(len(names), in_six, len(servers) - in_six)
-        self.has_other_address = count > 1
-        self._minority = count // 2
+        server_count = max(len(names), ipv6_count, len(servers) - ipv6_count)
+        self.has_other_address = server_count > 1
+        self._minority = server_count // 2
         self._most_dead = len(found) // 2 if self.has_other_address else 0
-        return sorted(found, key=lambda one: one == self.latest)
+        return sorted(found, key=lambda address: address == self.latest)

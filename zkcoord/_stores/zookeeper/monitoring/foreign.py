@@ -1,9 +1,12 @@
 """
-Reads what other programs hold without a queue in its directory, for operators.
+Reads locks for operators, including those of other programs that have no queue in their own directory.
+
+An ordinary lock is a directory with a *member*, a child znode, for each holder or waiter. This module presents three
+other layouts in the same form. In them, a *lease* is the znode of one holder of a semaphore.
 
 - kazoo's ``Semaphore`` has a child for each lease, and its waiters in the lock ``PATH-__lock__``.
 - Curator's semaphores have their leases in ``PATH/leases``, and their waiters in the lock ``PATH/locks``.
-- A *key* is an ephemeral znode, which its session holds. Patroni and Kafka choose a leader so.
+- A *key* is a single ephemeral znode, which its session holds. Patroni and Kafka choose a leader that way.
 """
 
 import re
@@ -27,26 +30,32 @@ from zkcoord._stores.zookeeper.monitoring.requests import (
 #: The waiters for a kazoo `Semaphore` queue for a lock at the semaphore's path plus this suffix.
 KAZOO_SEMAPHORE_LOCK_SUFFIX = "-__lock__"
 
+#: The name of a lease of kazoo's semaphore: a UUID in hexadecimal.
 _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 
 #: In a tree, most ephemeral znodes only say that a process is there. Those with these endings count as keys.
 _KEY_NAME = re.compile(r"(leader|master|primary|controller|active|owner|lock|mutex)\Z", re.IGNORECASE)
 
+#: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing.
 _LEASE = ParsedName("", "permit", 0, "kazoo")
 _KEY = ParsedName("", "key", 0, "ephemeral")
 
 
 def read_any_lock(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
-    """As `read_queue`, but also for the semaphores of kazoo and Curator, and for any ephemeral znode."""
+    """
+    Return the holders and waiters at `path`; empty if there are none.
+
+    The path may be an ordinary lock, a semaphore of kazoo or Curator, or any ephemeral znode, which counts as a key.
+    """
     if members := read_queue(client, path, timeout=deadline):
         return members
     children = reply_if_readable(client.get_children_async(path), deadline) or []
     if "leases" in children:
         return _curator_semaphore(client, path, deadline)
-    found = (
+    views = (
         _kazoo_semaphores(client, {path: children}, deadline) if children else _keys(client, [path], deadline)
     )
-    return next((view.members for view in found), ())
+    return next((view.members for view in views), ())
 
 
 def iter_all_locks(
@@ -74,53 +83,70 @@ def iter_all_locks(
     """
 
     def may_be_listed(path: str, children: list[str]) -> bool:
+        """Return whether a znode without members may be a key, an unused semaphore, or a semaphore of kazoo."""
         return not children or any(map(_LEASE_NAME.fullmatch, children))
 
     for batch in walk_batches(client, root, deadline, unreadable, also=may_be_listed):
         leaves = [path for path in batch if not batch[path]]
         keys = [path for path in leaves if path == root != "/" or _KEY_NAME.search(path)]
-        found = [
+        views = [
             *locks_in(client, batch, deadline, with_waiters=with_waiters),
             *_kazoo_semaphores(client, batch, deadline),
             *_keys(client, keys, deadline),
             *(LockView(path, "semaphore", (), 0, limit) for path, limit in idle_limits(leaves).items()),
         ]
-        yield from sorted(found, key=lambda view: view.path.split("/"))
+        yield from sorted(views, key=lambda view: view.path.split("/"))
 
 
 def _keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator[LockView]:
-    places = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
-    for place, (data, stat) in read_members(client, places, deadline).items():
-        if stat.ephemeralOwner and parse_member(place[1]) is None:  # a member of a queue may only be waiting
-            holder = member_from_znode(places[place], place[1], _KEY, True, data, stat)
+    """Yield a lock with one holder for each of the paths that is an ephemeral znode, and not a member of a queue."""
+    paths_by_member_key = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
+    for member_key, (data, stat) in read_members(client, paths_by_member_key, deadline).items():
+        if (
+            stat.ephemeralOwner and parse_member(member_key[1]) is None
+        ):  # a member of a queue may only be waiting
+            holder = member_from_znode(paths_by_member_key[member_key], member_key[1], _KEY, True, data, stat)
             yield LockView(holder.path, _KEY.dialect, (holder,), 0)
 
 
 def _kazoo_semaphores(
     client: KazooClient, batch: dict[str, list[str]], deadline: Deadline
 ) -> Iterator[LockView]:
+    """Yield the kazoo semaphores that have holders or waiters. `batch` has the children of some znodes by path."""
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
-    for lock, answer in read_each(
+    for lock_path, reply in read_each(
         client, list_children, [path + KAZOO_SEMAPHORE_LOCK_SUFFIX for path in leases]
     ):
-        path = lock.removesuffix(KAZOO_SEMAPHORE_LOCK_SUFFIX)
-        queued = reply_if_readable(answer, deadline, lock)
-        if queued is None:  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
+        path = lock_path.removesuffix(KAZOO_SEMAPHORE_LOCK_SUFFIX)
+        waiter_names = reply_if_readable(reply, deadline, lock_path)
+        if (
+            waiter_names is None
+        ):  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
             node = reply_if_readable(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():
                 continue
-        found = read_members(client, [(path, name) for name in leases[path]], deadline)
-        holders = [member_from_znode(*place, _LEASE, True, *node) for place, node in found.items()]
-        holders.sort(key=lambda one: one.token)
-        waiters = [_waiting(one) for one in read_queue(client, lock, timeout=deadline)] if queued else []
+        lease_nodes = read_members(client, [(path, name) for name in leases[path]], deadline)
+        holders = [
+            member_from_znode(*member_key, _LEASE, True, *node) for member_key, node in lease_nodes.items()
+        ]
+        holders.sort(key=lambda holder: holder.token)
+        waiters = (
+            [_waiting(member) for member in read_queue(client, lock_path, timeout=deadline)]
+            if waiter_names
+            else []
+        )
         if holders or waiters:
             yield LockView(path, _LEASE.dialect, (*holders, *waiters), len(waiters))
 
 
 def _curator_semaphore(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
-    leases = [one for one in read_queue(client, f"{path}/leases", timeout=deadline) if one.kind == "permit"]
+    """Return the holders and then the waiters of Curator's semaphore at `path`; empty if it has no leases."""
+    leases = [
+        member for member in read_queue(client, f"{path}/leases", timeout=deadline) if member.kind == "permit"
+    ]
     waiters = read_queue(client, f"{path}/locks", timeout=deadline) if leases else ()
-    # The next in line creates its lease first, and keeps the lock until there is room for that.
+    # The first waiter creates its lease at once, and keeps the inner lock until a permit is free. So that lease is not
+    # a holder yet.
     if waiters and leases[-1].session == waiters[0].session and leases[-1].token > waiters[0].token:
         leases.pop()
     return (*leases, *map(_waiting, waiters))

@@ -1,12 +1,13 @@
 """
-Relates the holder of a lock to the waits of its thread or task, where their owners differ. No I/O.
+Links the holder of a lock to the waits of its thread or task, where their owners differ. For finding deadlocks. No I/O.
 
-Jobs, leaders and shards hold their locks under a generated owner, and programs may name their own. The locks that their
-work waits for have another owner. But each member also records its *runner*: the process, and the thread or task, that
-has acquired it.
+A *member* is the entry of one holder or waiter in a lock's queue, and its *owner* is the thread, task or name for which
+the lock is acquired. Jobs, leaders and shards hold their locks under a generated owner, and programs may name their
+own. The locks that their work waits for have another owner. But each member also records its *runner*: the process, and
+the thread or task, that has acquired it.
 
 A link by the runner is only possible, never certain: a thread may acquire a lock for a named owner, and leave the work
-and the release to another thread.
+and the release to another thread. A *lingering* holder, whose lock is only kept for reuse, has no links.
 """
 
 import re
@@ -25,7 +26,8 @@ from zkcoord._lock.members import (
 #: Size of the caches for parsed names and data: enough for ten thousand locks.
 CACHE_SIZE = 65_536
 
-#: Names that only one task has: asyncio's default, ours, and numbered ones. anyio names a task after its function.
+#: Matches names that only one task has: asyncio's default, zkcoord's, and numbered ones. anyio, in contrast, names a
+#: task after its function.
 _OWN_NAME = re.compile(r"Task-|zkcoord-|[^.]*[-_ ]\d+\Z")
 
 #: The beginnings of the owners of leaders and jobs, whose thread does their work until it releases the lock.
@@ -42,20 +44,26 @@ class Runner(NamedTuple):
     """The thread or task that has made a member. Greenlets share a thread's id, so its name counts too."""
 
     process: ProcessId
-    thread: tuple[str, str]
-    task: str | None
+    thread: tuple[str, str]  # id and name
+    task: str | None  # the task's name; None outside a task
 
 
 class WaitersByRunner:
-    """The waiting members of many queues, by their runners. Each comes with the key of its owner."""
+    """
+    An index of the waiting members of many queues, by their runners.
+
+    Args:
+        waiters: each waiting member, with a key that identifies its owner.
+    """
 
     def __init__(self, waiters: Iterable[tuple[Member, object]]) -> None:
         self._by_runner: dict[Runner, dict[str | None, list[Member]]] = {}  # and by the owner's name
-        self._by_process: dict[ProcessId, dict[str, None]] = {}  # the paths, in order
-        self._under: dict[
-            ProcessId, dict[str, None]
-        ] = {}  # likewise, by the `zkcoord run` or `cron` around them
-        # A runner waits for one owner at a time. Several mean that tasks share a name, as they do under anyio.
+        # The paths that each process waits for, in order.
+        self._by_process: dict[ProcessId, dict[str, None]] = {}
+        # For each process of `zkcoord run` or `zkcoord cron`, the paths that its commands wait for, in order.
+        self._under: dict[ProcessId, dict[str, None]] = {}
+        # The runners that wait for several owners. A real runner waits for one owner at a time, so these are tasks that
+        # share a name, as they do under anyio.
         self._shared: set[Runner] = set()
         owners: dict[Runner, object] = {}
         for waiter, owner in waiters:
@@ -81,26 +89,45 @@ class WaitersByRunner:
         return any(waiter.path == holder.path for waiter in self._of_runner(holder))
 
     def possibly_related_paths(self, holder: Member) -> list[str]:
-        """Return the paths of the waiters that may be doing a holder's work, although nothing links them to it."""
+        """
+        Return the paths of the waiters that may be doing a holder's work, although nothing links them to it.
+
+        These are the waiters in commands that the holder's process runs and, if the holder has a named owner, the
+        waiters in that process itself.
+        """
         runner = _runner(holder.raw)
         if runner is None or holder.lingering_since:
             return []
-        own = self._by_process.get(runner.process, {}) if holder.owner else {}
-        return list(own | self._under.get(runner.process, {}))
+        same_process_paths = self._by_process.get(runner.process, {}) if holder.owner else {}
+        return list(same_process_paths | self._under.get(runner.process, {}))
 
     def _of_runner(self, holder: Member) -> list[Member]:
+        """
+        Return the members through which a holder's runner waits under another owner, for any lock.
+
+        For an elected leader, the task that does the leader's work counts as its runner too.
+        """
         runner = _runner(holder.raw)
         if runner is None or holder.lingering_since or not holder.holds:
             return []
         runners = {runner}
         if (holder.owner or "").startswith(ELECTION_OWNER_PREFIX):
             runners.add(runner._replace(task=leader_task_name(holder.path)))
-        groups = (group for one in runners - self._shared for group in self._by_runner.get(one, {}).items())
+        groups = (
+            group
+            for candidate in runners - self._shared
+            for group in self._by_runner.get(candidate, {}).items()
+        )
         return [waiter for owner, waiters in groups if owner != holder.owner for waiter in waiters]
 
 
 def may_serve_many_requests(holder: Member, waiter: Member) -> bool:
-    """Return whether the runner that links two members may well stand for several requests, which proves little."""
+    """
+    Return whether the runner that links two members may stand for several requests, so that the link proves little.
+
+    That is so for a task whose name other tasks may share. It is also so for a helper thread of an event loop, unless
+    the holder is a leader or a job.
+    """
     runner = _runner(waiter.raw)
     if runner is None:
         return False
@@ -113,7 +140,7 @@ def may_serve_many_requests(holder: Member, waiter: Member) -> bool:
 
 @lru_cache(maxsize=CACHE_SIZE)
 def _runner(raw: bytes) -> Runner | None:
-    """Return the runner that a zkcoord member records; None for other members."""
+    """Return the runner that `raw`, the data of a zkcoord member, records; None for other members."""
     fields = json_object(raw) or {}
     thread = fields.get("thread")
     task = fields.get("task")

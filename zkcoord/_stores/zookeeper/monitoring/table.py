@@ -1,8 +1,13 @@
 """
-Locks with those of their members that were read. `zkcoord top` and the exporter keep them between refreshes. No I/O.
+A table of locks, with the members that were read. `zkcoord top` and the metrics exporter keep it between refreshes. No
+I/O.
+
+A *member* is the znode of one holder or waiter, and a child of the lock's *directory*. The names of all members come
+from a listing, and already show who holds the lock. The caller then reads the data of the members that
+`members_to_read` returns. A *dialect* is the naming scheme that a library, such as Curator or kazoo, uses for members.
 
 A member is read only once, because its description does not change. If there are too many new members for one refresh,
-holders are read first, then the next in line.
+holders are read first, then the first waiter of each lock.
 """
 
 from collections import Counter
@@ -26,15 +31,17 @@ type Who = tuple[object, ...]
 
 @dataclass(unsafe_hash=True)
 class LockRow:
-    """One lock, for one dialect."""
+    """
+    One row of the table: a lock, with the members of one dialect. `holders` and `waiters` also count unread members.
+    """
 
     path: str
-    dialect: str  # as in `LockView`
+    dialect: str
     holders: int
     waiters: int
     held_since: datetime | None  # of the oldest holder; None if there is none, or it was not read yet
     waiting_since: datetime | None  # of the oldest waiter. Candidates in an election do not count
-    # How many members can be created before the numbers run out; None on Redis and SQL.
+    # How many members can be created before ZooKeeper's sequence numbers run out; None on Redis and SQL.
     sequences_left: int | None
     members: tuple[Member, ...] = ()  # those that were read, oldest first
     limit: int | None = None  # of a semaphore
@@ -46,15 +53,20 @@ class LockRow:
 
     @cached_property
     def whose(self) -> tuple[Who, ...]:
-        """The members' sessions and processes; empty if all are of one session, which would seem to wait for itself."""
-        found: list[Who] = [("session", one.session) for one in self.members]
-        found += [
-            ("process", one.host, pid)
-            for one in self.members
-            if one.pid is not None
-            for pid in (one.pid, *outer_run_pids_in(one.raw))
+        """
+        The session and the process of each member, and the `zkcoord run` processes around it, with repetitions.
+
+        It is empty if there are several members, and all that is known is their one common session. That session would
+        seem to wait for itself.
+        """
+        identities: list[Who] = [("session", member.session) for member in self.members]
+        identities += [
+            ("process", member.host, pid)
+            for member in self.members
+            if member.pid is not None
+            for pid in (member.pid, *outer_run_pids_in(member.raw))
         ]
-        return () if len(self.members) > 1 and len(set(found)) == 1 else tuple(found)
+        return () if len(self.members) > 1 and len(set(identities)) == 1 else tuple(identities)
 
 
 @dataclass(eq=False, slots=True)
@@ -69,10 +81,14 @@ class _QueueMembers:
     granted: dict[str, datetime] = field(default_factory=dict)  # when a waiter was first seen as a holder
 
     def settle(self, now: datetime) -> None:
-        """Update the holders after `names` or `known` has changed."""
+        """
+        Work out the holders and waiters again, after `names` or `known` has changed.
+
+        Members that have left are dropped. A waiter that has become a holder counts as granted at `now`.
+        """
         self.holders = holder_names(self.names, self.limit)
-        self.known = {name: one for name, one in self.known.items() if name in self.names}
-        self.granted = {name: at for name, at in self.granted.items() if name in self.holders}
+        self.known = {name: member for name, member in self.known.items() if name in self.names}
+        self.granted = {name: granted_at for name, granted_at in self.granted.items() if name in self.holders}
         self.granted |= {name: now for name in self.holders & self.waited if name not in self.granted}
         self.waited = frozenset(self.names) - self.holders
 
@@ -81,28 +97,34 @@ class _QueueMembers:
         return tuple(self._now(name, self.known[name]) for name in self.names if name in self.known)
 
     def rows(self, path: str) -> Iterator[LockRow]:
-        every = self.members()
+        """Yield a row for each dialect among the members. `path` is the directory's path."""
+        all_members = self.members()
         for dialect in dict.fromkeys(parsed.dialect for parsed in self.names.values()):
             names = [name for name, parsed in self.names.items() if parsed.dialect == dialect]
-            members = tuple(one for one in every if self.names[one.name].dialect == dialect)
+            members = tuple(member for member in all_members if self.names[member.name].dialect == dialect)
             holders = sum(name in self.holders for name in names)
-            last = max(self.names[name].sequence for name in names)
-            held = [one.held_since or one.since for one in members if one.holds]
-            waiting = [one.since for one in members if not (one.holds or is_standby(one))]
+            last_sequence = max(self.names[name].sequence for name in names)
+            held_times = [member.held_since or member.since for member in members if member.holds]
+            waiting_times = [member.since for member in members if not (member.holds or is_standby(member))]
             yield LockRow(
                 path,
                 dialect,
                 holders,
                 len(names) - holders,
-                min(filter(None, held), default=None),
-                min(filter(None, waiting), default=None),
-                MAX_SEQUENCE - last if last >= 0 else 0,
+                min(filter(None, held_times), default=None),
+                min(filter(None, waiting_times), default=None),
+                MAX_SEQUENCE - last_sequence if last_sequence >= 0 else 0,
                 members,
                 self.limit,
             )
 
     def _now(self, name: str, one: Member) -> Member:
-        """Return a member in its current state. `held_since` is estimated if the member does not record it."""
+        """
+        Return a member that was read earlier, with its current `holds`, `held_since` and `limit`.
+
+        If the member does not record `held_since`, that is estimated as the time at which it was first seen as a
+        holder.
+        """
         holds = name in self.holders
         held_since = one.held_since or self.granted.get(name)
         limit = self.limit if self.names[name].marker == "permit-" else None
@@ -117,7 +139,7 @@ class LockTable:
     def __init__(self, is_never_stuck: Callable[[str], bool] = lambda path: False) -> None:
         self._is_never_stuck = is_never_stuck
         self._queues: dict[str, _QueueMembers] = {}
-        self._rows: dict[str, tuple[LockRow, ...]] = {}
+        self._rows: dict[str, tuple[LockRow, ...]] = {}  # cached, like the graph and the cycles
         self._graph: WaitGraph | None = None
         self._cycles: list[tuple[DeadlockEdge, ...]] | None = None
 
@@ -146,29 +168,37 @@ class LockTable:
         self._changed(path)
 
     def members_to_read(self, *, with_waiters: bool = True) -> list[MemberKey]:
-        """Return the members to read: holders, then the next in line of each lock, then the other waiters."""
+        """
+        Return the members that were not read yet: holders, then the first waiter of each lock, then the other waiters.
+        """
         holders: list[MemberKey] = []
-        first: list[MemberKey] = []
-        others: list[MemberKey] = []
+        first_waiters: list[MemberKey] = []
+        other_waiters: list[MemberKey] = []
         for path, queue in self._queues.items():
             if len(queue.known) == len(queue.names):
                 continue
-            is_first = True
+            is_no_waiter_ahead = True
             for name in queue.names:
                 holds = name in queue.holders
                 if name not in queue.known:
-                    (holders if holds else first if is_first else others).append((path, name))
-                is_first = is_first and holds
-        return [*holders, *first, *others] if with_waiters else holders
+                    (holders if holds else first_waiters if is_no_waiter_ahead else other_waiters).append(
+                        (path, name)
+                    )
+                is_no_waiter_ahead = is_no_waiter_ahead and holds
+        return [*holders, *first_waiters, *other_waiters] if with_waiters else holders
 
     def add_members(
         self, wanted: Iterable[MemberKey], found: Mapping[MemberKey, tuple[bytes, ZnodeStat]], now: datetime
     ) -> None:
-        """Add members that were read. Those in `wanted` but not in `found` have left their queue."""
-        touched = set()
+        """
+        Store the result of reading the members `requested_keys`.
+
+        `nodes` has their data and stat. A member that is missing there has left its queue, and is removed.
+        """
+        changed_paths = set()
         for path, name in wanted:
             queue = self._queues[path]
-            touched.add(path)
+            changed_paths.add(path)
             if (path, name) in found:
                 data, stat = found[path, name]
                 queue.known[name] = member_from_znode(
@@ -176,7 +206,7 @@ class LockTable:
                 )
             else:
                 del queue.names[name]
-        for path in touched:
+        for path in changed_paths:
             self._queues[path].settle(now)
             self._changed(path)
 
@@ -193,14 +223,18 @@ class LockTable:
             yield from self._rows[path]
 
     def graph(self) -> WaitGraph:
-        """Return the wait-for graph of the locks with waiters, and with a member whose process is also elsewhere."""
+        """
+        Return the wait-for graph of the locks that can be part of a deadlock.
+
+        Such a lock has several members, and a session or process of one of them occurs more than once in the table.
+        """
         if self._graph is None:
             rows = [row for row in self.rows() if not self._is_never_stuck(row.path)]
-            places = Counter(who for row in rows for who in row.whose)
+            occurrences = Counter(identity for row in rows for identity in row.whose)
             self._graph = WaitGraph(
                 (row.members, row.limit)
                 for row in rows
-                if len(row.members) > 1 and any(places[who] > 1 for who in row.whose)
+                if len(row.members) > 1 and any(occurrences[identity] > 1 for identity in row.whose)
             )
         return self._graph
 
@@ -211,6 +245,7 @@ class LockTable:
         return self._cycles
 
     def _changed(self, path: str) -> None:
+        """Drop the cached results that depend on the directory at `path`."""
         self._rows.pop(path, None)
         self._graph = None
         self._cycles = None

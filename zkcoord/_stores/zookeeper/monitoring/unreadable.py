@@ -1,4 +1,6 @@
-"""Reports znodes that an answer leaves out because of their ACL: in the log, or to a command that prints them."""
+"""
+Reports znodes that a result leaves out because their ACL forbids reading: in the log, or to a command that prints them.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,12 +12,18 @@ from zkcoord._runtime.log_throttle import LogThrottle
 
 log = get_logger("znodes")
 
+# The set that `collecting_unreadable` fills; None outside its ``with`` block.
 _collected: ContextVar[set[str] | None] = ContextVar("zkcoord_unreadable", default=None)
 _warnings = LogThrottle()
 
 
 def report_unreadable(path: str) -> None:
-    """Report that an answer lacks a znode, or its data. One warning stands for all znodes of a directory."""
+    """
+    Report that a result lacks a znode, or its data.
+
+    Inside `collecting_unreadable`, the path is collected. Otherwise a warning is logged, which is throttled for all
+    znodes of a directory together.
+    """
     if (collected := _collected.get()) is not None:
         collected.add(path)
     elif _warnings.should_log(parent(path)):

@@ -1,11 +1,13 @@
 """
-The rules for work queues in a walk through the tree; `recipes.work_queue` has their layout. No I/O.
+Recognizes work queues during a search of the tree for locks, so that the search can skip their items. No I/O.
 
-Only the record makes a znode a work queue. Anywhere else, the same names may well be those of locks.
+`recipes.work_queue` defines their layout. Only its *record*, the JSON in its data, makes a znode a work queue. Below
+any other znode, the same names of children may well be those of locks.
 """
 
 from zkcoord._lock.members import json_object
 
+#: The value of the field ``recipe`` in a work queue's record.
 RECIPE = "work-queue"
 
 #: The children of a work queue that walks leave out: they grow with the backlog, and contain no locks.
@@ -24,5 +26,5 @@ def is_work_queue(data: bytes) -> bool:
 
 
 def may_have_items(children: list[str]) -> bool:
-    """Return whether a znode's record is needed to decide which of its children to walk."""
+    """Return whether a znode with these children may be a work queue with items. Only then must its record be read."""
     return not ITEM_DIRECTORIES.isdisjoint(children)

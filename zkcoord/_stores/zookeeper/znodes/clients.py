@@ -1,4 +1,9 @@
-"""The ``client=`` of the calls."""
+"""
+Checks the ``client=`` argument of the functions in `zkcoord.znodes`, and whether that client is still running.
+
+The argument is a `Coordinator`, a kazoo client of the program, which a coordinator then *borrows*, or None for the
+process's default coordinator.
+"""
 
 import threading
 
@@ -32,6 +37,7 @@ def has_ended(client: Client) -> bool:
 
 
 def is_closed_or_stopped(coordinator: Coordinator) -> bool:
+    """Return whether the coordinator is closed, or the program has stopped the kazoo client that it borrows."""
     return coordinator.is_closed or (coordinator.is_borrowed and is_stopped(coordinator.client))
 
 

@@ -1,8 +1,13 @@
 """
-`PersistentZnode`: the `PersistentEntry` of a znode.
+Keeps a znode in the state that the program last requested: existing with certain data, or deleted.
 
-Each step depends only on the state that it has just read, so lost replies, lost watches and new sessions need no
-special handling.
+"Persistent" means that a background task restores the znode; the znode itself is usually ephemeral. The base class
+`PersistentEntry` starts `_maintain` for each request. That task follows the znode, and makes one write at a time
+towards the requested state. Each write depends only on the state that was just read, so lost replies, lost watches and
+new sessions need no special handling.
+
+A znode is *ours* if this object has created it. It is recognized by its czxid, the id of the transaction that created
+it, or else by the data of a create that was sent. A *successor* is another client that takes the path over.
 
 A service or group member that leaves just as its old session expires can delete a successor's znode. A zkcoord
 successor creates it again.
@@ -49,7 +54,14 @@ _WARN_EVERY_S = 60.0
 
 
 class PersistentZnode(PersistentEntry):
-    """Base class of `AsyncKept` and `Kept`, which add only the waiting."""
+    """
+    The background work of `AsyncKept` and `Kept`, which add only the methods that wait for it.
+
+    Args:
+        ephemeral: create an ephemeral znode, and restore it. Otherwise the work ends once the znode has the data.
+        takes_over: replace another client's znode at this path, instead of waiting until it is gone.
+        record: the record of the parent znode, which is created if it is missing.
+    """
 
     def __init__(
         self,
@@ -62,21 +74,25 @@ class PersistentZnode(PersistentEntry):
     ) -> None:
         super().__init__(normalize(path))
         self._client = check_client(client)
-        # The coordinator that keeps the znode until it is closed. The next default one may lead to other servers: after
-        # a test, to those of the program.
+        # The coordinator that keeps the znode until it is closed. It is pinned because the next default coordinator may
+        # connect to other servers: after a test, to those of the program.
         self._coordinator: Client = client
         self.is_ephemeral: bool = ephemeral
         self._takes_over = takes_over
         self._record = record
-        # For a recipe that knows its own data: it takes over no znode with other data.
+        # A recipe that recognizes its own data can set this. It returns whether an earlier instance may have written
+        # this data. Other data is protected from a takeover by `check_not_foreign`.
         self._may_replace: Callable[[bytes], bool] | None = None
         self._sent: set[bytes] = set()  # data of creates that may have been applied but were not seen yet
         self._written: set[bytes] = set()  # the data that the znode can have unless another client edits it
-        self._warns_from = -math.inf
-        self._czxid = 0  # czxid of the own znode when it was last seen
-        self._missed = 0  # czxid of the own znode that another client has deleted
+        self._warns_from = -math.inf  # the earliest time for the next ``znode.restored``
+        self._czxid = 0  # the czxid of our znode when it was last seen; 0 if there is none
+        # The czxid of our znode, if another client has deleted it, and a successor has been given time to appear.
+        self._missed = 0
         self._session: int | None = None  # the session that created the znode; 0 if it is not ephemeral
-        self._noted: dict[object, str] = {}  # `Coordinator.ephemerals`, once the znode may exist
+        # Becomes `Coordinator.ephemerals` once an ephemeral znode may exist. This object is registered there until
+        # `_end`.
+        self._noted: dict[object, str] = {}
 
     def __repr__(self) -> str:
         state = self.ended or ("there" if self.is_there else "not there now")
@@ -91,33 +107,42 @@ class PersistentZnode(PersistentEntry):
         return is_up and bool(self._czxid) and not self._sent and self._session in (0, current)
 
     def _choose_client(self) -> None:
+        """Pin the coordinator that ``client=`` stands for now. Called for each request with new data."""
         self._coordinator = self._client
         with suppress(ZkCoordError):  # `_maintain` will report it
             self._coordinator = Coordinator.of(self._client)
 
     def _timeout_error(self) -> ZkCoordError:
+        """Return the error for a caller whose timeout has expired before its request had a result."""
         return server_timeout_error(Coordinator.of(self._client), maybe_applied=True)
 
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
+        """
+        Keep the znode with `data`, or delete it if `data` is None. Runs until that work ends, or a newer request
+        cancels it.
+
+        `done` gets the first outcome for the waiting caller: True once the znode has the data, whether the znode
+        existed after a delete, or an error. After an error, this keeps trying, unless the client is closed.
+        """
         tries = 0
-        said = ""
-        last: Znode | None = None  # as it was last seen with `data`
+        logged_text = ""
+        last_seen: Znode | None = None  # the znode when it was last seen with `data`
         while not self.ended:
             try:
                 if data is None and not self._czxid and not self._sent:
                     return self._end("deleted")  # nothing was ever sent
-                async for found in follow_async(self.path, client=self._coordinator):
+                async for znode in follow_async(self.path, client=self._coordinator):
                     if data is None:
-                        set_result_once(done, await self._remove(found))
+                        set_result_once(done, await self._remove(znode))
                         return self._end("deleted")
-                    if not await self._is_so(found, data):
+                    if not await self._is_so(znode, data):
                         break  # read again
-                    if last is not None and _was_deleted(last, found):
+                    if last_seen is not None and _was_deleted(last_seen, znode):
                         self._warn_restored("deleted")
-                    last = found
+                    last_seen = znode
                     set_result_once(done, True)
                     tries = 0
-                    said = ""
+                    logged_text = ""
                     if not self.is_ephemeral:
                         return  # if another client deletes it, it stays deleted
             except Exception as error:  # also unexpected ones, which would otherwise end this task silently
@@ -125,6 +150,7 @@ class PersistentZnode(PersistentEntry):
                 if has_ended(self._coordinator):
                     if done.done() and await self._is_started_again():
                         continue
+                    # A closed client is an error for a caller that sets data. A delete returns False.
                     set_result_once(done, data is not None and error)
                     return self._end("closed")
                 is_outage = isinstance(error, ConnectionLostError) and not isinstance(
@@ -136,94 +162,117 @@ class PersistentZnode(PersistentEntry):
                     if not isinstance(error, AlreadyHeldError):
                         set_result_once(done, error)
                     text = str(error) or repr(error)
-                    if text != said:
-                        is_odd = not isinstance(error, ZkCoordError)
+                    if text != logged_text:
+                        is_unexpected = not isinstance(error, ZkCoordError)
                         event = as_event("znode.refused", path=self.path, error=text)
-                        log.warning("znode.refused: %s: %s", self.path, text, exc_info=is_odd, extra=event)
-                        said = text
+                        log.warning(
+                            "znode.refused: %s: %s", self.path, text, exc_info=is_unexpected, extra=event
+                        )
+                        logged_text = text
                 tries += 1
                 await backoff_async(tries)
 
     async def _is_started_again(self) -> bool:
-        """Whether the owner of a borrowed client that was stopped starts it again."""
-        until = Deadline(RESTART_S)
-        while has_ended(self._coordinator) and not until.is_over:
+        """
+        Wait up to `RESTART_S` for the program to start its stopped kazoo client again, and return whether it does.
+
+        Return False at once if the coordinator is closed.
+        """
+        deadline = Deadline(RESTART_S)
+        while has_ended(self._coordinator) and not deadline.is_over:
             if getattr(self._coordinator, "is_closed", True):
                 return False
             await asyncio.sleep(0.1)
-        return not until.is_over
+        return not deadline.is_over
 
     def _end(self, why: str) -> None:
+        """Stop keeping the znode, and forget it. `reason` is "deleted", "replaced" or "closed"."""
         self.ended: str | None = why
         self._sent = set()
         self._czxid = 0
         self._noted.pop(self, None)
 
-    async def _is_so(self, found: Znode | None, data: bytes) -> bool:
-        """Return whether the znode exists with `data`. If not, take one step towards that; the caller reads again."""
+    async def _is_so(self, znode: Znode | None, data: bytes) -> bool:
+        """
+        Return whether `znode`, which was just read, is ours and has `data`. It is None if it does not exist.
+
+        If not, take one step towards that state, after which the caller must read again. If a successor has replaced
+        our znode, end the work instead.
+
+        Raises:
+            AlreadyHeldError: the znode is another client's, and this object does not take over.
+            QueueConflictError: the znode to replace has children, or an application's data.
+        """
         session = Coordinator.of(self._coordinator).session_id if self.is_ephemeral else 0
-        if found is not None and self._is_ours(found):
-            self._czxid = found.stat.czxid
-            if found.stat.ephemeralOwner == session:
-                if found.data != data:
-                    if found.data not in self._written | self._sent:
+        if znode is not None and self._is_ours(znode):
+            self._czxid = znode.stat.czxid
+            # If our znode belongs to an earlier session, `_make` replaces it below.
+            if znode.stat.ephemeralOwner == session:
+                if znode.data != data:
+                    if znode.data not in self._written | self._sent:
                         self._warn_restored("edited")
                     self._written.add(data)
-                    await znodes.replace_async(self.path, found, data, client=self._coordinator)
+                    await znodes.replace_async(self.path, znode, data, client=self._coordinator)
                     return False
                 self._sent = set()
                 self._session = session
                 self._written = {data}
                 return True
-        elif found is not None and not self._takes_over:
+        elif znode is not None and not self._takes_over:
             self._czxid = 0
             raise AlreadyHeldError(self.path, "another client has created this znode")
-        elif found is not None and self._czxid:
+        elif znode is not None and self._czxid:
             event = as_event("znode.replaced", path=self.path)
             log.warning("znode.replaced: another client has created %s", self.path, extra=event)
             self._end("replaced")
             return False
-        elif found is not None:
-            self._check_alone(found)
-            if not self._may_be_keepers(found):
-                check_not_foreign(self.path, found.data)
+        elif znode is not None:
+            self._check_alone(znode)
+            if not self._may_be_keepers(znode):
+                check_not_foreign(self.path, znode.data)
         elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
             # Another client has deleted it, perhaps to create it again.
             self._missed = self._czxid
             await asyncio.sleep(SUCCESSOR_S)
             return False
-        await self._make(found, data)
+        await self._make(znode, data)
         return False
 
-    async def _make(self, found: Znode | None, data: bytes) -> None:
-        """Create the znode and missing parents. It replaces the one that was found."""
+    async def _make(self, old_znode: Znode | None, data: bytes) -> None:
+        """
+        Try once to create the znode with `data`. The same transaction deletes `old_znode`, unless that is None.
+
+        Missing parents are created too: beforehand if there is a `record`, and otherwise after a failed try. The caller
+        reads again to learn the outcome.
+        """
         if self._record is not None:
             await znodes.make_async(self._record, client=self._coordinator)
 
         def write(writes: TransactionRequest) -> None:
+            """Fill the transaction, and record that the znode may exist from now on."""
             coordinator = Coordinator.of(self._coordinator)
             self._session = coordinator.session_id if self.is_ephemeral else 0
             self._sent.add(data)
             if self.is_ephemeral:
                 self._noted = coordinator.ephemerals
                 self._noted[self] = self.path
-            if found is not None:
-                writes.delete(self.path, found.stat.version)
+            if old_znode is not None:
+                writes.delete(self.path, old_znode.stat.version)
             writes.create(self.path, data, ephemeral=self.is_ephemeral)
 
-        before = {*self._sent}
-        is_made = await znodes.transaction_async(write, client=self._coordinator)
-        if not is_made:
-            self._sent = before  # another client may have created a znode with the same data
-        if not is_made and self._record is None:
-            above = parent(self.path)
-            exists = [(above, KazooClient.exists_async)]  # a create could be refused although it exists
+        sent_before = {*self._sent}
+        is_created = await znodes.transaction_async(write, client=self._coordinator)
+        if not is_created:
+            self._sent = sent_before  # another client may have created a znode with the same data
+        if not is_created and self._record is None:
+            parent_path = parent(self.path)
+            exists = [(parent_path, KazooClient.exists_async)]  # a create could be refused although it exists
             if await znodes.read_all(exists, self._coordinator, DEFAULT_TIMEOUT_S) == [None]:
-                await znodes.create_async(above, client=self._coordinator)
+                await znodes.create_async(parent_path, client=self._coordinator)
 
     async def _remove(self, found: Znode | None) -> bool:
         """
-        Delete the znode if it is the own one; return whether it was there.
+        Delete the znode if it is ours; return whether it was there. `znode` is what was just read, or None.
 
         The delete is also sent if no znode was found, because the server may lag behind the leader.
         """
@@ -232,16 +281,16 @@ class PersistentZnode(PersistentEntry):
                 return False
             self._check_alone(found)
         session = self._session if found is None else found.stat.ephemeralOwner
-        current = Coordinator.of(self._coordinator).session_id
-        if found is not None and session not in (0, current):
+        current_session = Coordinator.of(self._coordinator).session_id
+        if found is not None and session not in (0, current_session):
             if session != self._session and found.stat.czxid != self._czxid:
                 return False  # another client has created it, with the same data
             # Its session was given up, or has expired since the read. If the znode goes between these two requests, and
             # another client keeps one at this path by then, that client creates it again.
-            again = await znodes.get_async(self.path, client=self._coordinator)
-            if again is None or again.stat.czxid != found.stat.czxid:
+            reread = await znodes.get_async(self.path, client=self._coordinator)
+            if reread is None or reread.stat.czxid != found.stat.czxid:
                 return False
-            return await znodes.delete_async(self.path, session=current, client=self._coordinator)
+            return await znodes.delete_async(self.path, session=current_session, client=self._coordinator)
         # Only in the session that created it: after that, the path may belong to another client.
         await znodes.delete_async(self.path, session=session or -1, client=self._coordinator)
         return session in (0, Coordinator.of(self._coordinator).session_id)
@@ -257,18 +306,24 @@ class PersistentZnode(PersistentEntry):
                 extra=as_event("znode.restored", path=self.path, change=change),
             )
 
-    def _check_alone(self, found: Znode) -> None:
-        if found.stat.numChildren:  # the server would refuse to delete it
+    def _check_alone(self, znode: Znode) -> None:
+        """Raise `QueueConflictError` if the znode has children, since the server would refuse to delete it."""
+        if znode.stat.numChildren:
             raise QueueConflictError(self.path, (), "children")
 
-    def _may_be_keepers(self, found: Znode) -> bool:
-        """Whether an earlier keeper may have made a znode. That of an ephemeral one has made no persistent one."""
-        if self._may_replace is not None:
-            return self._may_replace(found.data)
-        return not self.is_ephemeral or bool(found.stat.ephemeralOwner)
+    def _may_be_keepers(self, znode: Znode) -> bool:
+        """
+        Return whether an earlier object of this kind may have created the znode, so that its data may be removed.
 
-    def _is_ours(self, found: Znode) -> bool:
-        return found.stat.czxid == self._czxid or found.data in self._sent
+        An object that keeps an ephemeral znode cannot have created a persistent one.
+        """
+        if self._may_replace is not None:
+            return self._may_replace(znode.data)
+        return not self.is_ephemeral or bool(znode.stat.ephemeralOwner)
+
+    def _is_ours(self, znode: Znode) -> bool:
+        """Return whether the znode has the czxid of ours, or the data of a create that this object has sent."""
+        return znode.stat.czxid == self._czxid or znode.data in self._sent
 
 
 def _was_deleted(old: Znode, new: Znode) -> bool:

@@ -1,4 +1,4 @@
-"""Reads the stats of znodes with few requests, for asyncio."""
+"""Reads the stats of znodes (their versions, times and other metadata) with few requests, for asyncio."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -19,28 +19,39 @@ from zkcoord._stores.zookeeper.znodes.values import DEFAULT_TIMEOUT_S, Deadline,
 
 
 async def stats_async(paths: Sequence[str], *, client: Client, timeout: Timeout) -> list[ZnodeStat | None]:
-    """Return the stats in the order of `paths`, by a fresh read; None for a znode that cannot be read."""
+    """
+    Return the current stats in the order of `paths`; None for a znode that does not exist or cannot be read.
 
-    def ask(some: Sequence[str], kazoo: KazooClient, _: str) -> Any:
+    Use this only for small znodes: a multi-read, which reads many znodes with one request, also fetches their data.
+    """
+
+    def ask(batch: Sequence[str], kazoo: KazooClient, _: str) -> Any:
+        """Send one multi-read for a batch of paths. `read_all` passes the last two arguments."""
         return kazoo_private.send_request(
-            kazoo, MultiRead([GetData(full_path(kazoo, path), None) for path in some])
+            kazoo, MultiRead([GetData(full_path(kazoo, path), None) for path in batch])
         )
 
-    firsts = range(0, len(paths), MAX_SMALL_READS)
-    requests = [(paths[first], partial(ask, paths[first : first + MAX_SMALL_READS])) for first in firsts]
+    batch_starts = range(0, len(paths), MAX_SMALL_READS)
+    requests = [
+        (paths[start], partial(ask, paths[start : start + MAX_SMALL_READS])) for start in batch_starts
+    ]
     deadline = Deadline.of(timeout)
-    answers = await read_all(requests, client, deadline, (UnimplementedError,))
-    if None in answers:  # a server that only resembles ZooKeeper may lack multi-reads
+    replies = await read_all(requests, client, deadline, (UnimplementedError,))
+    if None in replies:  # a server that only resembles ZooKeeper may lack multi-reads
         return await read_all(
             [(path, KazooClient.exists_async) for path in paths], client, deadline, (NoAuthError,)
         )
-    return [one[1] if isinstance(one, tuple) else None for answer in answers for one in answer]
+    return [result[1] if isinstance(result, tuple) else None for reply in replies for result in reply]
 
 
 async def children_and_stat_async(
     path: str, watch: Callable[[], object], *, client: Client, timeout: Timeout = DEFAULT_TIMEOUT_S
 ) -> tuple[list[str], ZnodeStat] | None:
-    """As `children_async`, with the znode's stat of the same moment."""
+    """
+    Return the names of a znode's children, and its stat of the same moment; None if the znode does not exist.
+
+    If it exists, `watch` is called once, in another thread, when the names may have changed.
+    """
     read = partial(KazooClient.get_children_async, watch=KazooWatcher(watch), include_data=True)
-    found: list[tuple[list[str], ZnodeStat] | None] = await read_all([(path, read)], client, timeout)
-    return found[0]
+    replies: list[tuple[list[str], ZnodeStat] | None] = await read_all([(path, read)], client, timeout)
+    return replies[0]

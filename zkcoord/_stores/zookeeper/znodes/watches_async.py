@@ -1,4 +1,8 @@
-"""Reads that set watches, and a wait for the first of them, for asyncio."""
+"""
+Reads that set watches, and a wait for the first watch that fires, for asyncio.
+
+A *watch* is ZooKeeper's one-time notification that a znode or its list of children has changed.
+"""
 
 import os
 from functools import partial
@@ -15,10 +19,11 @@ from zkcoord._stores.zookeeper.znodes.values import Deadline, Znode
 
 class AsyncWatches:
     """
-    The watches of one waiter, until it calls `close`.
+    The watches of one waiter, until it calls `close`. All reads and waits share one deadline.
 
-    A follower reads again when any follower of its client gets an event for its path. These watches wake only their own
-    waiter, so hundreds can share a client and a znode while one of them watches the children.
+    These watches wake only their own waiter, so hundreds can share a client and a znode while one of them watches
+    the children. The iterators of `follow_async` would not do for that: each reads again when any of them on its
+    client gets an event for its path.
     """
 
     def __init__(self, client: Client, deadline: Deadline) -> None:
@@ -31,21 +36,28 @@ class AsyncWatches:
         self._coordinator.client.add_listener(self._wake)
 
     async def get(self, *paths: str) -> list[Znode | None]:
-        """Return znodes, and watch those that exist."""
+        """Return the znodes at these paths, with None for each that does not exist, and watch those that exist."""
         self._paths.update(paths)
         read = partial(KazooClient.get_async, watch=KazooWatcher(self._wake))
-        found = await read_all([(path, read) for path in paths], self._coordinator, self._deadline)
-        return [one and znode_from_reply(one) for one in found]
+        replies = await read_all([(path, read) for path in paths], self._coordinator, self._deadline)
+        return [reply and znode_from_reply(reply) for reply in replies]
 
     async def children(self, path: str) -> list[str]:
-        """Return the names of a znode's children, and watch them if it exists."""
+        """
+        Return the names of a znode's children, and watch them. If the znode does not exist, return [] and watch
+        nothing.
+        """
         self._paths.add(path)
         read = partial(KazooClient.get_children_async, watch=KazooWatcher(self._wake))
         (names,) = await read_all([(path, read)], self._coordinator, self._deadline)
         return names or []
 
     async def wait(self, most_s: float) -> bool:
-        """Wait until a watch has fired or the connection has changed, and return whether it has. If so, read again."""
+        """
+        Wait until a watch has fired or the connection has changed, at most `timeout_s` and not beyond the deadline.
+
+        Return whether that has happened. If so, the caller should read again.
+        """
         if has_changed := await self._changed.wait_until(self._deadline.within(most_s).at):
             self._changed = OneShotEvent()
         return has_changed
@@ -57,4 +69,7 @@ class AsyncWatches:
             remove_later(self._coordinator.client, KazooWatcher(self._wake), self._paths)
 
     def _wake(self, state: object = None) -> None:
+        """
+        End the current or next `wait`. This is the callback for watches and for changes of the connection's state.
+        """
         self._changed.set()
