@@ -63,10 +63,10 @@ class _HostName:
             if self._thread is None and not self.ips:
                 self._look_up()
 
-    def wait(self, patience_s: float) -> None:
+    def wait(self, timeout_s: float) -> None:
         """Wait for the latest look-up, at most until `timeout_s` after its start."""
         if self._thread is not None:
-            self._thread.join(max(0.0, self._asked_at + patience_s - now()))
+            self._thread.join(max(0.0, self._asked_at + timeout_s - now()))
 
     def _look_up(self) -> None:
         """Query DNS, which blocks, and update `ips` and `error`. Log it if the host has lost one of its addresses."""
@@ -92,8 +92,8 @@ class AddressBook:
         first_timeout_s: the longest wait for a look-up while no address of any server is known.
     """
 
-    def __init__(self, patience_s: float) -> None:
-        self._patience_s = patience_s
+    def __init__(self, first_timeout_s: float) -> None:
+        self._patience_s = first_timeout_s
         self._names: dict[tuple[str, int], _HostName] = {}
 
     def addresses_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:

@@ -54,14 +54,14 @@ class CreateContainer(Create2):
     FLAGS = 4
 
 
-def transaction_error_of(answers: Iterable[object]) -> Exception | None:
+def transaction_error_of(results: Iterable[object]) -> Exception | None:
     """
     Return the error that made a transaction fail, or None if it succeeded.
 
     `results` has the result of each operation. If one operation fails, all the others report errors too, which only say
     that they were not applied.
     """
-    failures = [result for result in answers if isinstance(result, Exception)]
+    failures = [result for result in results if isinstance(result, Exception)]
     follow_up_errors = exceptions.RolledBackError | exceptions.RuntimeInconsistency
     causes = [failure for failure in failures if not isinstance(failure, follow_up_errors)]
     return next(iter(causes or failures), None)

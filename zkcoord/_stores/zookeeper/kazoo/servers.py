@@ -61,7 +61,7 @@ class ServerOrder:
         self._attempts += 1
         return self.latest is None and self._attempts <= self._most_dead
 
-    def in_order(self, found: list[Address]) -> list[Address]:
+    def in_order(self, addresses: list[Address]) -> list[Address]:
         """
         Return the addresses in the order in which to try them, and update the number of servers from them.
 
@@ -69,11 +69,11 @@ class ServerOrder:
         order.
         """
         # The IPv4 and the IPv6 address of a name, such as localhost, are one server.
-        servers = {(ip, port) for _, ip, port in found}
+        servers = {(ip, port) for _, ip, port in addresses}
         ipv6_count = sum(":" in ip for ip, _ in servers)
-        names = {(host, port) for host, _, port in found}
+        names = {(host, port) for host, _, port in addresses}
         server_count = max(len(names), ipv6_count, len(servers) - ipv6_count)
         self.has_other_address = server_count > 1
         self._minority = server_count // 2
-        self._most_dead = len(found) // 2 if self.has_other_address else 0
-        return sorted(found, key=lambda address: address == self.latest)
+        self._most_dead = len(addresses) // 2 if self.has_other_address else 0
+        return sorted(addresses, key=lambda address: address == self.latest)

@@ -152,7 +152,7 @@ def _curator_semaphore(client: KazooClient, path: str, deadline: Deadline) -> tu
     return (*leases, *map(_waiting, waiters))
 
 
-def _waiting(one: Member) -> Member:
+def _waiting(member: Member) -> Member:
     """Return a member of a semaphore's inner lock as a waiter. kazoo writes the ``repr`` of its identifier there."""
-    label = re.sub(r"\Ab'(.*)'\Z", r"\1", one.label or "")
-    return replace(one, kind="permit", holds=False, label=label or None)
+    label = re.sub(r"\Ab'(.*)'\Z", r"\1", member.label or "")
+    return replace(member, kind="permit", holds=False, label=label or None)

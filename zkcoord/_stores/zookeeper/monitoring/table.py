@@ -118,7 +118,7 @@ class _QueueMembers:
                 self.limit,
             )
 
-    def _now(self, name: str, one: Member) -> Member:
+    def _now(self, name: str, member: Member) -> Member:
         """
         Return a member that was read earlier, with its current `holds`, `held_since` and `limit`.
 
@@ -126,11 +126,11 @@ class _QueueMembers:
         holder.
         """
         holds = name in self.holders
-        held_since = one.held_since or self.granted.get(name)
+        held_since = member.held_since or self.granted.get(name)
         limit = self.limit if self.names[name].marker == "permit-" else None
-        if (holds, held_since, limit) == (one.holds, one.held_since, one.limit):
-            return one
-        return replace(one, holds=holds, held_since=held_since, limit=limit)
+        if (holds, held_since, limit) == (member.holds, member.held_since, member.limit):
+            return member
+        return replace(member, holds=holds, held_since=held_since, limit=limit)
 
 
 class LockTable:
@@ -188,7 +188,10 @@ class LockTable:
         return [*holders, *first_waiters, *other_waiters] if with_waiters else holders
 
     def add_members(
-        self, wanted: Iterable[MemberKey], found: Mapping[MemberKey, tuple[bytes, ZnodeStat]], now: datetime
+        self,
+        requested_keys: Iterable[MemberKey],
+        nodes: Mapping[MemberKey, tuple[bytes, ZnodeStat]],
+        now: datetime,
     ) -> None:
         """
         Store the result of reading the members `requested_keys`.
@@ -196,11 +199,11 @@ class LockTable:
         `nodes` has their data and stat. A member that is missing there has left its queue, and is removed.
         """
         changed_paths = set()
-        for path, name in wanted:
+        for path, name in requested_keys:
             queue = self._queues[path]
             changed_paths.add(path)
-            if (path, name) in found:
-                data, stat = found[path, name]
+            if (path, name) in nodes:
+                data, stat = nodes[path, name]
                 queue.known[name] = member_from_znode(
                     path, name, queue.names[name], name in queue.holders, data, stat
                 )

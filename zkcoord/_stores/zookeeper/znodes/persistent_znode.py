@@ -185,9 +185,9 @@ class PersistentZnode(PersistentEntry):
             await asyncio.sleep(0.1)
         return not deadline.is_over
 
-    def _end(self, why: str) -> None:
+    def _end(self, reason: str) -> None:
         """Stop keeping the znode, and forget it. `reason` is "deleted", "replaced" or "closed"."""
-        self.ended: str | None = why
+        self.ended: str | None = reason
         self._sent = set()
         self._czxid = 0
         self._noted.pop(self, None)
@@ -270,25 +270,25 @@ class PersistentZnode(PersistentEntry):
             if await znodes.read_all(exists, self._coordinator, DEFAULT_TIMEOUT_S) == [None]:
                 await znodes.create_async(parent_path, client=self._coordinator)
 
-    async def _remove(self, found: Znode | None) -> bool:
+    async def _remove(self, znode: Znode | None) -> bool:
         """
         Delete the znode if it is ours; return whether it was there. `znode` is what was just read, or None.
 
         The delete is also sent if no znode was found, because the server may lag behind the leader.
         """
-        if found is not None:
-            if not self._is_ours(found):
+        if znode is not None:
+            if not self._is_ours(znode):
                 return False
-            self._check_alone(found)
-        session = self._session if found is None else found.stat.ephemeralOwner
+            self._check_alone(znode)
+        session = self._session if znode is None else znode.stat.ephemeralOwner
         current_session = Coordinator.of(self._coordinator).session_id
-        if found is not None and session not in (0, current_session):
-            if session != self._session and found.stat.czxid != self._czxid:
+        if znode is not None and session not in (0, current_session):
+            if session != self._session and znode.stat.czxid != self._czxid:
                 return False  # another client has created it, with the same data
             # Its session was given up, or has expired since the read. If the znode goes between these two requests, and
             # another client keeps one at this path by then, that client creates it again.
             reread = await znodes.get_async(self.path, client=self._coordinator)
-            if reread is None or reread.stat.czxid != found.stat.czxid:
+            if reread is None or reread.stat.czxid != znode.stat.czxid:
                 return False
             return await znodes.delete_async(self.path, session=current_session, client=self._coordinator)
         # Only in the session that created it: after that, the path may belong to another client.

@@ -53,13 +53,13 @@ class Watches:
         (names,) = read_all([(path, read)], self._coordinator, self._deadline)
         return names or []
 
-    def wait(self, most_s: float) -> bool:
+    def wait(self, timeout_s: float) -> bool:
         """
         Wait until a watch has fired or the connection has changed, at most `timeout_s` and not beyond the deadline.
 
         Return whether that has happened. If so, the caller should read again.
         """
-        if has_changed := self._changed.wait_until(self._deadline.within(most_s).at):
+        if has_changed := self._changed.wait_until(self._deadline.within(timeout_s).at):
             self._changed = OneShotEvent()
         return has_changed
 

@@ -52,13 +52,13 @@ class AsyncWatches:
         (names,) = await read_all([(path, read)], self._coordinator, self._deadline)
         return names or []
 
-    async def wait(self, most_s: float) -> bool:
+    async def wait(self, timeout_s: float) -> bool:
         """
         Wait until a watch has fired or the connection has changed, at most `timeout_s` and not beyond the deadline.
 
         Return whether that has happened. If so, the caller should read again.
         """
-        if has_changed := await self._changed.wait_until(self._deadline.within(most_s).at):
+        if has_changed := await self._changed.wait_until(self._deadline.within(timeout_s).at):
             self._changed = OneShotEvent()
         return has_changed
 
