@@ -102,10 +102,9 @@ def _keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator
     """Yield a lock with one holder for each of the paths that is an ephemeral znode, and not a member of a queue."""
     paths_by_member_key = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
     for member_key, (data, stat) in read_members(client, paths_by_member_key, deadline).items():
-        if (
-            stat.ephemeralOwner and parse_member(member_key[1]) is None
-        ):  # a member of a queue may only be waiting
-            holder = member_from_znode(paths_by_member_key[member_key], member_key[1], _KEY, True, data, stat)
+        _, name = member_key
+        if stat.ephemeralOwner and parse_member(name) is None:  # a member of a queue may only be waiting
+            holder = member_from_znode(paths_by_member_key[member_key], name, _KEY, True, data, stat)
             yield LockView(holder.path, _KEY.dialect, (holder,), 0)
 
 

@@ -181,9 +181,12 @@ class LockTable:
             for name in queue.names:
                 holds = name in queue.holders
                 if name not in queue.known:
-                    (holders if holds else first_waiters if is_no_waiter_ahead else other_waiters).append(
-                        (path, name)
-                    )
+                    if holds:
+                        holders.append((path, name))
+                    elif is_no_waiter_ahead:
+                        first_waiters.append((path, name))
+                    else:
+                        other_waiters.append((path, name))
                 is_no_waiter_ahead = is_no_waiter_ahead and holds
         return [*holders, *first_waiters, *other_waiters] if with_waiters else holders
 

@@ -252,8 +252,8 @@ class Follower:
             self._forget(path)
         elif isinstance(reply, tuple):
             self._nodes[path] = znode_from_reply(reply)
-        # In a tree, ignore the children of a znode without data. It was created between both reads, so it is read
-        # again.
+        # In a tree, ignore the children of a znode whose data was not found. It was created between the two
+        # reads, so it is read again.
         elif self._what != "tree" or path in self._nodes:
             old_names = self._names.get(path, frozenset())
             names = frozenset(reply)

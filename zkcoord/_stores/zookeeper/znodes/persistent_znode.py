@@ -150,8 +150,8 @@ class PersistentZnode(PersistentEntry):
                 if has_ended(self._coordinator):
                     if done.done() and await self._is_started_again():
                         continue
-                    # A closed client is an error for a caller that sets data. A delete returns False.
-                    set_result_once(done, data is not None and error)
+                    # A closed client is only an error for a caller that sets data.
+                    set_result_once(done, False if data is None else error)
                     return self._end("closed")
                 is_outage = isinstance(error, ConnectionLostError) and not isinstance(
                     error, LoginRefusedError

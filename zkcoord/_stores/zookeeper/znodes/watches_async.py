@@ -40,7 +40,7 @@ class AsyncWatches:
         self._paths.update(paths)
         read = partial(KazooClient.get_async, watch=KazooWatcher(self._wake))
         replies = await read_all([(path, read) for path in paths], self._coordinator, self._deadline)
-        return [reply and znode_from_reply(reply) for reply in replies]
+        return [None if reply is None else znode_from_reply(reply) for reply in replies]
 
     async def children(self, path: str) -> list[str]:
         """
