@@ -1,4 +1,4 @@
-"""The commands. Each is imported only when it runs."""
+"""All commands, for `app` to look up by name. The imports are lazy, so only the command that is used is loaded."""
 
 lazy from zkcoord.cli.commands.break_revoke import break_, revoke
 lazy from zkcoord.cli.commands.change_job import forget, pause, reschedule, resume

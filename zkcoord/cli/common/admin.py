@@ -1,4 +1,21 @@
-"""`BaseAdmin`: everything that the commands for operators need from a store. `ZkAdmin` implements it for ZooKeeper."""
+"""
+`BaseAdmin`: how commands for operators, such as ``locks``, ``top`` and ``break``, inspect and change a store.
+
+The *store* is ZooKeeper, Redis or a SQL database. `ZkAdmin` implements the interface for ZooKeeper, and `lease_admin`
+for the others, which keep each lock for a *lease* that its holder renews.
+
+- A *member* is one holder or waiter of a lock. A lock's *queue* is all of its members.
+- A *record* is data that a recipe stores at a path, such as the state of a job. A job has a further record for each
+  *slot*, which is one of its scheduled times.
+- A *reservation* is a lock whose *places* are held by names instead of processes. Each place is a record, and callers
+  wait for a place in the queue of an ordinary lock.
+- A *partitioner* shares out parts of some work among processes.
+- A *note* is a text that a holder publishes for operators.
+- The *history* is ZooKeeper's list of locks that were broken, revoked or lost.
+
+A command reads the locks below a path, the *root*, in one of two ways. `locks` and `queues` yield them as they are
+read. `refresh` keeps them for `rows` and `wait_graph`, and can be repeated.
+"""
 
 import difflib
 import logging
@@ -64,13 +81,13 @@ lazy from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX
 #: The members of a lock, and the limit of a semaphore.
 MembersAndLimit = tuple[tuple[Member, ...], int | None]
 
-#: Least time for reading, even if connecting took all of ``--timeout``.
+#: The minimum time for reading, in seconds, even if connecting took all of ``--timeout``.
 _LEAST_S = 0.1
 
-#: Longest wait of `ping` for a connection, so that a scrape reports the failure before Prometheus' own timeout.
+#: The longest wait of `ping` for a connection. It lets the exporter report a failure before Prometheus times out.
 _CONNECT_S = 1.0
 
-#: After the deadline, the store gets so many seconds to show that it still answers.
+#: Seconds that the store gets, after the deadline, to show that it still replies.
 _PROBE_S = 2.0
 
 #: Two paths count as similar if at least this share of their characters matches.
@@ -80,7 +97,7 @@ _SIMILAR = 0.8
 #: listing takes a second.
 SLOW_S = 1.5
 
-#: What to say about the path of a recipe at which processes wait, although it is no lock.
+#: By recipe, what to say about a path at which processes wait, although it is not a lock.
 _NO_LOCKS = {
     "work-queue": "a work queue, not a lock: `zkcoord queues` shows its backlog",
     "barrier": "a barrier, not a lock: it is shut, and its waiters go on when a program opens it",
@@ -89,7 +106,7 @@ _NO_LOCKS = {
 
 
 def recipe_of(data: bytes) -> str | None:
-    """Return the name of the zkcoord recipe that wrote a record; None if there is none."""
+    """Return the name of the zkcoord recipe that wrote a record with this data; None if the data names none."""
     fields = json_object(data) or {}
     recipe = fields.get("recipe")
     return (
@@ -98,36 +115,48 @@ def recipe_of(data: bytes) -> str | None:
 
 
 def slots_of(data: bytes) -> str | None:
-    """Return the prefix of the names of a job's slots; None if a record with this data is no job."""
+    """
+    If `data` is the record of a job, even a damaged one, return the prefix of its slots' names; otherwise None.
+
+    A walk of the tree skips the children with this prefix, since a job can have hundreds.
+    """
     recipe = recipe_of(data)
     is_damaged = recipe is None and re.match(rb'\s*\{[^{]{0,99}"recipe":\s*"%b"' % RECIPE.encode(), data)
     return SLOT_PREFIX if recipe == RECIPE or is_damaged else None
 
 
 def similar_paths(path: str, known: Collection[str]) -> list[str]:
-    """Return at most three of the known paths: those with a typo first, then those with the same end or start."""
+    """
+    Return up to three existing paths that the user may have meant by `path`, ignoring case.
+
+    Paths with a similar spelling come first, then paths that have the same last segment or are below `path`.
+    """
     by_lowercase = {other.lower(): other for other in sorted(known)}
-    wanted = path.lower()
-    typos = difflib.get_close_matches(wanted, by_lowercase, cutoff=_SIMILAR)
-    name = wanted[wanted.rindex("/") :]
-    related = (other for other in by_lowercase if other.endswith(name) or other.startswith(f"{wanted}/"))
+    lowercase_path = path.lower()
+    typos = difflib.get_close_matches(lowercase_path, by_lowercase, cutoff=_SIMILAR)
+    last_segment = lowercase_path[lowercase_path.rindex("/") :]
+    related = (
+        other
+        for other in by_lowercase
+        if other.endswith(last_segment) or other.startswith(f"{lowercase_path}/")
+    )
     return [by_lowercase[other] for other in dict.fromkeys([*typos, *related])][:3]
 
 
 class BaseAdmin(ABC):
     """
-    A command's view of its store. Features that only ZooKeeper has are empty by default.
+    A command's access to its store. The defaults of features that a store may lack return nothing.
 
     Attributes:
-        store: the ``client=`` for recipes.
-        begin: call this before anything is printed.
-        deadline: for all requests together; see `reset_deadline`.
-        connections: which clients are alive; filled by `load_connections`.
+        store: the object to pass as ``client=`` to recipes.
+        before_output: call this before printing anything. It cancels the message that the command is still waiting.
+        deadline: the time by which all requests together must be done. `reset_deadline` renews it.
+        connections: which clients are alive. `load_connections` fills it.
         is_partial: whether the deadline passed before everything was read.
         unreadable: the paths that these credentials may not list.
-        left_out: further znodes that they may not read, such as members and records.
-        lacks_root: whether the root did not exist at the last `refresh`.
-        unread: how many members the last `refresh` left to the next one.
+        unreadable_znodes: other znodes that these credentials may not read, such as members and records.
+        is_root_missing: whether the root did not exist at the last `refresh`.
+        deferred_members: how many members the last `refresh` left unread for the next refresh.
     """
 
     #: The kind of store if it keeps leases, such as "redis"; empty for ZooKeeper.
@@ -141,11 +170,11 @@ class BaseAdmin(ABC):
         self.is_partial: bool = False
         self.unreadable: list[str] = []
         self.unreadable_znodes: set[str] = set()
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # the unreadable paths that the user was told about
         self.is_root_missing = False
         self.deferred_members = 0
         self._settings = settings
-        self._lacks_idle_limits = False
+        self._lacks_idle_limits = False  # whether a listing had no time to look for idle semaphores
 
     def reset_deadline(self) -> None:
         """Give the following requests the whole of ``--timeout`` again."""
@@ -158,7 +187,7 @@ class BaseAdmin(ABC):
 
     @abstractmethod
     def ping(self, path: str) -> float:
-        """Wait until the store proves that it works, and return the seconds that its answer took."""
+        """Wait until the store proves that it works, and return the seconds that its reply took."""
 
     @abstractmethod
     def raise_if_misconfigured(self, error: Exception) -> None:
@@ -174,94 +203,119 @@ class BaseAdmin(ABC):
 
     @abstractmethod
     def semaphore(self, path: str) -> Any:
-        """Return this store's semaphore, with the stored limit."""
+        """Return the semaphore at a path. It uses the limit that is stored there."""
 
     @abstractmethod
     def remove_limit(self, path: str) -> bool:
-        """Delete the limit of a semaphore. False if it has holders or waiters."""
+        """Delete the limit of a semaphore. Return False, and keep the limit, if it has holders or waiters."""
 
     @abstractmethod
     def _probe(self, timeout_s: float) -> None:
-        """Make one small request. Raises `ConnectionLostError` if there is no answer in time."""
+        """Send one small request. Raise `ConnectionLostError` if no reply comes in time."""
 
     @abstractmethod
     def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
-        """Yield the queues under a path that have at least so many members."""
+        """Yield the members and the limit of each lock under `root` that has at least `least` members."""
 
     @abstractmethod
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
-        """Yield the locks under a path. Their waiters are always counted, but may be read only `with_waiters`."""
+        """Yield the locks under `root`. Without `with_waiters`, their waiters may only be counted, not read."""
 
     @abstractmethod
     def departed_members(self, members: set[Member]) -> set[Member]:
-        """Return those of the members that no longer hold or wait as they did."""
+        """Return the subset of `members` that no longer hold or wait as they did when they were read."""
 
     @abstractmethod
     def locks_in_use(self, locks: Iterable[str]) -> set[str]:
-        """Return those of the locks that have a holder or waiter."""
+        """Return the paths among `locks` that have a holder or waiter."""
 
     @abstractmethod
     def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
-        """Return the data of records by path, without missing ones. `wanted` has their paths, by their lock."""
+        """
+        Return the data of records, by path. Records that do not exist are left out.
+
+        `paths_by_lock` has the paths to read, grouped by the path of the lock to which the records belong.
+        """
 
     @abstractmethod
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
-        """Return the paths at which there may be jobs. `is_repeated` is as for `RecordBackend.list_with_records`."""
+        """
+        Return the paths under `root` at which there may be jobs.
+
+        `is_repeated` says that the command calls this again and again, so that a store should not scan all its data.
+        """
 
     @abstractmethod
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
         """
-        Read the changes for `rows` and `wait_graph`, always under the same root. Yields after each partial result.
+        Read the locks under `root`, or their changes since the last call, for `rows` and `wait_graph`.
 
-        After `until`, new members may be left to the next refresh. Without `is_repeated`, no other refresh follows.
+        Exhaust the returned iterator. It yields whenever `rows` has a partial result to show.
+
+        Args:
+            root: must be the same in every call.
+            until: a time of `clock.now`, after which new members may be left to the next refresh.
+            is_repeated: whether another refresh may follow.
         """
 
     @abstractmethod
     def rows(self) -> tuple[LockRow, ...]:
-        """Return the locks of the last `refresh`, with the semaphores that have only a limit."""
+        """Return the locks of the last `refresh`, including idle semaphores, which have only a limit."""
 
     @abstractmethod
     def wait_graph(self) -> tuple[WaitGraph, list[tuple[DeadlockEdge, ...]]]:
-        """Return the wait-for graph of the last `refresh`, and its cycles. Confirm these with `departed_members`."""
+        """
+        Return who waits for whom according to the last `refresh`, and the cycles in that graph.
+
+        The queues were read at different times, so confirm a cycle with `departed_members`.
+        """
 
     @abstractmethod
     def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
-        """Do "break" or "revoke", from any thread. False if the holder has already released the lock."""
+        """
+        End a holder's hold if `verb` is "break", or ask the holder to release the lock if it is "revoke".
+
+        Return False if the holder has already released the lock. Safe from any thread.
+        """
 
     @abstractmethod
     def known_paths(self, root: str) -> set[str]:
-        """Return the paths under a root that a user may mean: at least those of jobs and held locks."""
+        """Return the paths under `root` that a user may mean. They include those of all jobs and held locks."""
 
     @abstractmethod
     def read_reservations(self, root: str) -> RecordsSnapshot:
-        """Return the records of the reservations under a root, after its `refresh` or `locks`."""
+        """Return the records of the reservations under `root`. Call `refresh` or `locks` for that root first."""
 
     @abstractmethod
     def partitioner_paths(self, root: str) -> list[str]:
-        """Return the paths at which there may be partitioners, after `queues`, or `refresh` and `job_paths`."""
+        """
+        Return the paths under `root` at which there may be partitioners.
+
+        First call either `queues`, or both `refresh` and `job_paths`.
+        """
 
     def reservation_at(self, path: str) -> tuple[Member, ...]:
-        """Return the pauses, places and waiters of a reservation; none if it has none."""
-        survey = reservation_store_for(self.store, path).read_records("show", self.deadline)
-        return reservations.reservation_members(path, survey, self.members(path + QUEUE_LOCK_SUFFIX))
+        """Return the pauses, places and waiters of the reservation at a path, as members; empty if there are none."""
+        snapshot = reservation_store_for(self.store, path).read_records("show", self.deadline)
+        return reservations.reservation_members(path, snapshot, self.members(path + QUEUE_LOCK_SUFFIX))
 
     def report_idle_limit(self, path: str) -> bool:
-        """Say on stderr if a path without members has the limit of a semaphore; return whether it has."""
+        """For a path without members, say on stderr if it has the limit of a semaphore. Return whether it has."""
         if limit := self.limit_of(path):
             click.echo(idle_limit_text(path, limit), err=True)
         return bool(limit)
 
     def suggest_similar(self, path: str, root: str) -> None:
-        """Name on stderr the paths that resemble one at which there is nothing."""
+        """Name on stderr the paths under `root` that resemble `path`, unless `path` itself is in use."""
         if self._settings.is_json:
             return
         with suppress(ConfigError, ConnectionLostError):  # this is only a hint
-            known = self.known_paths(root)
-            if path not in known and (similar := similar_paths(path, known)):
+            existing_paths = self.known_paths(root)
+            if path not in existing_paths and (similar := similar_paths(path, existing_paths)):
                 click.echo(f"did you mean: {', '.join(map(path_text, similar))}", err=True)
 
     def lock_at(self, path: str) -> tuple[str, tuple[Member, ...]]:
-        """Return the path and the queue of a lock or reservation. The path of a job stands for its lock."""
+        """Return the path and the members of a lock or reservation. For a job, return those of the job's lock."""
         members = self.members(path)
         lock = job_lock_path(path)
         if not members and slots_of(self.read_records({lock: [path]}).get(path, b"")):
@@ -269,23 +323,27 @@ class BaseAdmin(ABC):
         return path, members or self.reservation_at(path)
 
     def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
-        """Yield the queues under a path that have waiters; stops at the deadline and sets `is_partial`."""
+        """Yield the queues under `root` that have two members or more. At the deadline, stop and set `is_partial`."""
         with self._by_deadline():
             yield from self.queues(root, least=2)
 
     def departed_members_or_none(self, members: set[Member]) -> set[Member] | None:
-        """As `departed_members`; None if the deadline has passed."""
-        found = None
+        """Return the subset of `members` that have left. If the deadline passes, set `is_partial` and return None."""
+        departed = None
         with self._by_deadline():
-            found = self.departed_members(members)
-        return found
+            departed = self.departed_members(members)
+        return departed
 
     def require_kazoo(self, what: str) -> KazooClient:
-        """Return ZooKeeper's client, or refuse `what` on another store."""
+        """Return the kazoo client. On another store, raise a `ConfigError` that says that `feature` needs ZooKeeper."""
         raise needs_zookeeper_error(what)
 
     def is_held_without_queue(self, holder: Member, path: str) -> bool:
-        """Return whether `path` is held without a queue, as keys and the semaphores of other libraries are."""
+        """
+        Return whether `holder` holds `path` outside of a queue.
+
+        That is so for a lock that is a single ephemeral znode, and for the semaphores of other libraries.
+        """
         return False
 
     def notes(self) -> tuple[HolderNote, ...]:
@@ -301,17 +359,23 @@ class BaseAdmin(ABC):
         self.connections = ClientConnections(is_complete=True)
 
     def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
+        """Return the permits of a Curator semaphore for which this holder waits; empty if it waits for none."""
         return ()
 
     def with_recipe_hint(self, view: View, path: str) -> View:
-        """Return the view of a path without members, with a text that says so if it is a work queue or barrier."""
+        """Return the view of a path without members. If the path is a work queue or barrier, its text says so."""
         return view
 
     def find_open_transaction(self, path: str) -> tuple[Member, int | None] | None:
-        """If a transaction keeps a lock without a holder, return the last holder, and PostgreSQL's pid if known."""
+        """
+        Check whether a database transaction still keeps a lock that has no holder.
+
+        If so, return the last holder, and the pid of PostgreSQL's backend if that is known. Otherwise return None.
+        """
         return None
 
     def is_missing(self, path: str) -> bool:
+        """Return whether the path is known not to exist. Only ZooKeeper can tell."""
         return False
 
     def suggest_path(self, path: str) -> None:
@@ -320,11 +384,16 @@ class BaseAdmin(ABC):
 
     @contextmanager
     def explaining_timeout(self) -> Iterator[None]:
-        """If the time runs out in the ``with`` block while the server answers, raise an error that says so."""
+        """
+        If the deadline passes in the ``with`` block although the server replies, advise a longer ``--timeout``.
+
+        The block's `ConnectionLostError` is then replaced by one with that advice.
+        """
         try:
             yield
         except ConnectionLostError as error:
-            # A full Redis, for example, answers the probe. Its refusal is the cause.
+            # A server that refuses a request, as a full Redis does, would reply to the probe. Keep its refusal as the
+            # error.
             has_refused = self.lease_store_name and not isinstance(error.__cause__, TimeoutError | None)
             if has_refused or not self.deadline.is_over:
                 raise
@@ -339,7 +408,7 @@ class BaseAdmin(ABC):
 
     @contextmanager
     def _by_deadline(self) -> Iterator[None]:
-        """Set `is_partial` if the deadline passes, instead of raising an error."""
+        """If the deadline passes in the ``with`` block, set `is_partial` instead of raising an error."""
         try:
             yield
         except ConnectionLostError:
@@ -353,8 +422,10 @@ class BaseAdmin(ABC):
 
         Args:
             view: what to print.
-            path: the command's own, see `check_readable`. If the view is empty and it does not exist, the message says
-                so.
+            path: the path that the user named. If the view is empty and this path does not exist, the message says so.
+
+        Raises:
+            ConfigError: these credentials may not list `path`.
         """
 
         def checked(entries: Iterable[ViewRow]) -> Iterator[ViewRow]:
@@ -376,7 +447,7 @@ class BaseAdmin(ABC):
         return count
 
     def check_readable(self, path: str) -> None:
-        """Raise `ConfigError` if a command could not even list its own path: an empty answer would pass for true."""
+        """Raise `ConfigError` if the path that the user named could not be listed: an empty result would mislead."""
         if path in self.unreadable:
             raise access_denied_error(f"these credentials may not read {path_text(path)}: {AUTH_HINT}")
 
@@ -403,7 +474,13 @@ class BaseAdmin(ABC):
 
 
 class ZkAdmin(BaseAdmin):
-    """One read of ZooKeeper's tree. `client` is connected."""
+    """
+    The `BaseAdmin` for ZooKeeper.
+
+    Attributes:
+        coordinator: the library's connection to ZooKeeper.
+        client: the kazoo client for reads. After `count_requests`, it is a wrapper that counts them.
+    """
 
     def __init__(
         self, settings: CliSettings, coordinator: Coordinator, begin: Callable[[], object] = bool
@@ -412,10 +489,11 @@ class ZkAdmin(BaseAdmin):
         self._counted = CountingClient(coordinator.client)
         self.client: KazooClient = coordinator.client
         self.coordinator = coordinator
-        self._reader: LockReader | None = None
+        self._reader: LockReader | None = None  # keeps the locks between refreshes; None before the first
         self._events: set[str] | None = None  # the names in the history at the last `new_events`
-        self._places: list[str] = []  # the records of reservations that `locks` has passed
-        self._with_members: list[str] = []  # the znodes with a child "members" that `queues` has passed
+        self._places: list[str] = []  # the paths of the reservations' records that `locks` has seen
+        # The znodes that `queues` has seen with a child called "members", as a partitioner has.
+        self._with_members: list[str] = []
 
     def count_requests(self) -> None:
         """Make `request_count` count from now on."""
@@ -427,9 +505,11 @@ class ZkAdmin(BaseAdmin):
 
     def ping(self, path: str) -> float:
         """
-        Run a no-op transaction through the quorum. Afterwards, the server is up to date.
+        Run a transaction that changes nothing, and return the seconds that it took. It also brings the server up to
+        date.
 
-        A server that is cut off still answers reads, and a leader even a sync, but not this.
+        The transaction needs a quorum. A server that is cut off from the others still replies to reads, and a leader
+        even to a sync.
         """
         self._counted.client = self.coordinator.connect(min(_CONNECT_S, self._settings.timeout))
         began = clock.now()
@@ -446,12 +526,13 @@ class ZkAdmin(BaseAdmin):
         return tuple(read_notes(self.client, self.deadline).values())
 
     def new_events(self) -> list[dict[str, object]]:
+        """Return the events that were added to the history since the last call. The first call returns none."""
         directory = f"{state_path()}/history"
         names = set(
             reply_if_readable(self.client.get_children_async(directory), self.deadline, directory) or ()
         )
-        new = () if self._events is None else names - self._events
-        nodes = read_nodes(self.client, [f"{directory}/{name}" for name in new], self.deadline)
+        new_names = () if self._events is None else names - self._events
+        nodes = read_nodes(self.client, [f"{directory}/{name}" for name in new_names], self.deadline)
         self._events = names
         return [json_object(data) or {} for data, _ in nodes.values()]
 
@@ -466,12 +547,15 @@ class ZkAdmin(BaseAdmin):
         return read_any_lock(self.client, path, self.deadline)
 
     def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
-        def note(path: str, children: list[str]) -> bool:
+        def record_partitioner(path: str, children: list[str]) -> bool:
+            """Record a znode that may be a partitioner. Return False: the walk need not yield it."""
             if "members" in children:
                 self._with_members.append(path)
             return False
 
-        return iter_queues(self.client, root, self.deadline, self.unreadable, least=least, also=note)
+        return iter_queues(
+            self.client, root, self.deadline, self.unreadable, least=least, also=record_partitioner
+        )
 
     def partitioner_paths(self, root: str) -> list[str]:
         if self._reader is None:
@@ -489,11 +573,12 @@ class ZkAdmin(BaseAdmin):
         return sorted(self._reader.directories.work_queues) if self._reader else []
 
     def with_recipe_hint(self, view: View, path: str) -> View:
-        what = _NO_LOCKS.get(recipe_of(self.read_records({path: [path]}).get(path, b"")) or "")
-        return replace(view, empty_text=f"{path_text(path)} is {what}") if what else view
+        description = _NO_LOCKS.get(recipe_of(self.read_records({path: [path]}).get(path, b"")) or "")
+        return replace(view, empty_text=f"{path_text(path)} is {description}") if description else view
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
         def limits(leaves: list[str]) -> dict[str, int]:
+            """Record the reservations' records among childless znodes, and return the limits in the others."""
             self._places += filter(is_reservation_record, leaves)
             return self._idle_limits([path for path in leaves if not is_reservation_record(path)])
 
@@ -502,30 +587,42 @@ class ZkAdmin(BaseAdmin):
         )
 
     def _idle_limits(self, leaves: list[str]) -> dict[str, int]:
-        """Return the limits in these znodes. That takes a read of each, so it gets at most half of the time."""
-        wanted = [path for path in leaves if not path.rpartition("/")[2].startswith("slot-")]
-        if wanted and (self.deadline.remaining() or 0.0) < self._settings.timeout / 2:
+        """
+        Return the limits of the idle semaphores among childless znodes, by path.
+
+        That takes a read of each znode, so it is skipped once half of ``--timeout`` has passed.
+        """
+        candidates = [path for path in leaves if not path.rpartition("/")[2].startswith("slot-")]
+        if candidates and (self.deadline.remaining() or 0.0) < self._settings.timeout / 2:
             self._lacks_idle_limits = True
             return {}
-        limits = limits_of(read_nodes(self.client, wanted, self.deadline))
+        limits = limits_of(read_nodes(self.client, candidates, self.deadline))
         return {path: limit for path, limit in limits.items() if limit}
 
     def read_reservations(self, root: str) -> RecordsSnapshot:
-        """The time is this host's: only a write would show the server's."""
+        """
+        Read the reservations' records that the last `refresh` or `locks` has seen.
+
+        The snapshot's time is that of this host, because only a write would show the server's.
+        """
         paths = (
             filter(is_reservation_record, self._reader.directories.paths) if self._reader else self._places
         )
         nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
-        found = {
+        records = {
             path: StoredRecord(data or b"", stat.version, stat.mtime) for path, (data, stat) in nodes.items()
         }
-        return RecordsSnapshot(found, int(clock.wall() * 1000))
+        return RecordsSnapshot(records, int(clock.wall() * 1000))
 
     def limit_of(self, path: str) -> int | None:
         return limits_of(read_nodes(self.client, [path], self.deadline)).get(path)
 
     def remove_limit(self, path: str) -> bool:
-        """The znode stays, with its ACL. `zkcoord gc` deletes it."""
+        """
+        Clear the limit of a semaphore. Return False, and keep the limit, if it has holders or waiters.
+
+        The znode remains, with its ACL. `zkcoord gc` deletes it.
+        """
         while not self.members(path):
             node = znodes.get(path, client=self.coordinator, timeout=self.deadline)
             if node is None or not decode_limit(node.data):
@@ -544,11 +641,11 @@ class ZkAdmin(BaseAdmin):
         return gone_among(self.client, members, self.deadline)
 
     def locks_in_use(self, locks: Iterable[str]) -> set[str]:
-        answers = read_each(self.client, list_children, locks)
-        return {lock for lock, answer in answers if reply_if_readable(answer, self.deadline, lock)}
+        replies = read_each(self.client, list_children, locks)
+        return {lock for lock, reply in replies if reply_if_readable(reply, self.deadline, lock)}
 
     def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
-        paths = [path for own_paths in wanted.values() for path in own_paths]
+        paths = [path for record_paths in wanted.values() for path in record_paths]
         nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
         return {path: data or b"" for path, (data, _) in nodes.items()}
 
@@ -577,8 +674,10 @@ class ZkAdmin(BaseAdmin):
     def rows(self) -> tuple[LockRow, ...]:
         if self._reader is None:
             return ()
-        idle = self._reader.directories.idle_limits.items()
-        idle_rows = (LockRow(path, "semaphore", 0, 0, None, None, None, (), limit) for path, limit in idle)
+        idle_limits = self._reader.directories.idle_limits.items()
+        idle_rows = (
+            LockRow(path, "semaphore", 0, 0, None, None, None, (), limit) for path, limit in idle_limits
+        )
         return (*self._reader.table.rows(), *idle_rows)
 
     def wait_graph(self) -> tuple[WaitGraph, list[tuple[DeadlockEdge, ...]]]:
@@ -586,7 +685,8 @@ class ZkAdmin(BaseAdmin):
         return self._reader.table.graph(), self._reader.table.cycles()
 
     def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
-        # Use a new connection while this one follows a large tree, or the request would wait behind those reads.
+        # If refreshes are in use, open a second connection. Otherwise the request could wait behind the reads of a
+        # large tree.
         with connected(self._settings) if self._reader else nullcontext(self.coordinator) as coordinator:
             was_held = request_release(
                 coordinator, holder, self._settings.timeout, reason, breaks=verb == "break"
@@ -602,19 +702,21 @@ class ZkAdmin(BaseAdmin):
 
     def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
         """
-        Return the permits of a Curator semaphore that this holder waits for; empty if it waits for none.
+        Return the permits of a Curator semaphore for which this holder waits; empty if it waits for none.
 
-        The next waiter holds the lock ``PATH/locks`` and has already created the newest znode in ``PATH/leases``.
+        The next waiter of such a semaphore holds the lock ``PATH/locks``, and has already created the newest znode in
+        ``PATH/leases``. The older znodes there are the permits that are held.
         """
         path, _, name = holder.path.rpartition("/")
         permits: tuple[Member, ...] = ()
         if name == "locks":
-            with suppress(ConfigError, ConnectionLostError):  # unknown
+            with suppress(ConfigError, ConnectionLostError):  # then the permits are unknown
                 permits = read_queue(self.client, f"{path}/leases", timeout=self.deadline)
         is_waiting = len(permits) > 1 and permits[-1].session == holder.session
         return permits[:-1] if is_waiting else ()
 
     def _read_directories(self, root: str) -> DirectoryTree:
+        """Walk the whole tree under `root`, and return its directories."""
         directories = DirectoryTree(root, slots_of)
         for _ in directories.refresh(self.client, self.deadline):
             continue
@@ -642,34 +744,39 @@ def reporting_slow_wait(settings: CliSettings) -> Iterator[Callable[[], object]]
     """
     Say on a terminal what the command waits for if the ``with`` block takes longer than `SLOW_S`.
 
-    Yields a function to call before the first output: afterwards, nothing is said. The library's own warnings, such as
-    that no server answers, are not printed: the command's error says the same.
+    Yields a function that cancels this message; call it before the first output. The library's own warnings, such as
+    that no server replies, are not printed, since the command's error says the same.
     """
     hosts = check_hosts(settings.hosts) if settings.driver.has_znodes else "the server"  # without a password
     text = f"waiting for answers from {hosts}, for at most {settings.timeout:g} s (--timeout)"
-    teller = threading.Timer(SLOW_S, say, [text])
+    timer = threading.Timer(SLOW_S, say, [text])
     logger = logging.getLogger("zkcoord")
-    nowhere = logging.NullHandler()
+    null_handler = logging.NullHandler()
     try:
-        logger.addHandler(nowhere)
+        logger.addHandler(null_handler)
         if sys.stderr.isatty():
-            teller.start()
-        yield teller.cancel
+            timer.start()
+        yield timer.cancel
     finally:
-        teller.cancel()
-        logger.removeHandler(nowhere)
+        timer.cancel()
+        logger.removeHandler(null_handler)
 
 
 @contextmanager
 def open_zk_admin(settings: CliSettings) -> Iterator[ZkAdmin]:
+    """
+    Connect to ZooKeeper, and yield a `ZkAdmin` whose deadline includes the time for connecting.
+
+    At the end, report the znodes that could not be read, and close the connection.
+    """
     deadline = Deadline(settings.timeout)
-    with reporting_slow_wait(settings) as begin, connected(settings) as coordinator:
-        look = ZkAdmin(settings, coordinator, begin)
-        look.deadline.at = deadline.at_least(_LEAST_S).at
+    with reporting_slow_wait(settings) as before_output, connected(settings) as coordinator:
+        admin = ZkAdmin(settings, coordinator, before_output)
+        admin.deadline.at = deadline.at_least(_LEAST_S).at
         try:
-            with look.explaining_timeout(), collecting_unreadable(look.unreadable_znodes):
-                yield look
-        except click.exceptions.Exit:  # an answer, too, such as that no holder has this token
-            look.report_unreadable()
+            with admin.explaining_timeout(), collecting_unreadable(admin.unreadable_znodes):
+                yield admin
+        except click.exceptions.Exit:  # also a result, for example that no holder has this token
+            admin.report_unreadable()
             raise
-        look.report_unreadable()
+        admin.report_unreadable()

@@ -1,4 +1,4 @@
-"""What a view says about each column of its table. `render` lays out tables by that."""
+"""Describes the columns of the commands' tables, so that `render` can fit a table into the terminal."""
 
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
@@ -11,17 +11,18 @@ class ColumnKind(Enum):
     TEXT = auto()  # loses its end
     PATH = auto()  # is cut last, keeps its end, and is repeated below the table for users to copy
     WHOLE = auto()  # a number or time, which is never cut
-    PROCESS = auto()  # a `ProcessCell`; see `process_names`
-    LIVENESS = auto()  # never cut. A table without it shows `ProcessCell.state` instead
+    PROCESS = auto()  # a `ProcessCell`, which loses its domain and then its middle
+    # Whether the client is alive; never cut. A table without such a column shows `ProcessCell.state` instead.
+    LIVENESS = auto()
 
 
 class ColumnPriority(IntEnum):
-    """Which columns a table keeps if not all fit. Among equals, it prefers those on the left."""
+    """Decides which columns a table keeps if not all fit. Among equal priorities, the left column is preferred."""
 
     WIDE = auto()  # only with ``-o wide``
     DETAIL = auto()  # only if no process has to be shortened for it
-    USEFUL = auto()  # only if the processes can still be told apart
-    IMPORTANT = auto()  # the same, but it gets its room first
+    USEFUL = auto()  # only if the shortened processes can still be distinguished
+    IMPORTANT = auto()  # on the same condition, but before any `USEFUL` column
     NEEDED = auto()  # even if paths have to be cut
 
 
@@ -35,17 +36,17 @@ class Column:
 class ProcessCell(NamedTuple):
     """A cell that identifies a process, as ``host:pid``."""
 
-    name: str  # its host; if that is unknown, whatever else is known
+    name: str  # the host; if that is unknown, another name of the client
     pid: int | None = None
     other_holders: int = 0  # how many further holders the row stands for
-    state: str = ""  # only if it is not alive
-    is_host: bool = True
+    state: str = ""  # such as "frozen"; empty unless something is wrong with the client
+    is_host: bool = True  # whether `name` is a host, whose domain may be dropped
 
     def suffix(self, *, with_state: bool = False) -> str:
-        """Return what follows the name, and is never cut."""
+        """Return the part of the cell after the name: the pid, the other holders and the state. It is never cut."""
         pid = "" if self.pid is None else f":{self.pid}"
-        more = f" +{self.other_holders}" if self.other_holders else ""
-        return pid + more + (f" ({self.state})" if with_state and self.state else "")
+        others = f" +{self.other_holders}" if self.other_holders else ""
+        return pid + others + (f" ({self.state})" if with_state and self.state else "")
 
     def __str__(self) -> str:
         return self.name + self.suffix()

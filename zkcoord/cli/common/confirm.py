@@ -9,7 +9,7 @@ from zkcoord.cli.common.stderr import say
 
 
 def confirm(question: str) -> bool:
-    """Return whether the user agrees. Without a terminal, name ``--yes`` and exit."""
+    """Ask a question, and return whether the user agrees. Without a terminal, advise ``--yes`` and exit."""
     if not sys.stdin.isatty():
         say("nothing was done, since there is no terminal to ask on: add --yes")
         raise click.exceptions.Exit(exit_codes.USAGE)

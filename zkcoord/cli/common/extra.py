@@ -6,7 +6,7 @@ _PACKAGES = ("click", "rich")
 
 
 def report_missing_extra(error: Exception) -> bool:
-    """Say what to install if `error` is the failed import of one of these packages, and return whether it is."""
+    """If `error` is a failed import of click or rich, say what to install and return True. Otherwise return False."""
     is_missing = isinstance(error, ModuleNotFoundError) and (error.name or "").partition(".")[0] in _PACKAGES
     if is_missing:
         say("the command line needs: pip install --upgrade click rich")

@@ -1,4 +1,4 @@
-"""Makes an empty listing name the options that may have emptied it."""
+"""Adds the active filters to the message of an empty listing, since they may be why it is empty."""
 
 import shlex
 from dataclasses import replace
@@ -15,9 +15,13 @@ _FILTERS = ("--held", "--holding", "--waiting", "--host", "--filter", "--older-t
 
 
 def with_filter_hint(view: View) -> View:
-    """Return the view with the running command's filters, also those from variables, in its text for no rows."""
+    """
+    Return the view with the running command's filters appended to its `empty_text`.
+
+    That includes filters from environment variables. A value that may contain a password is hidden.
+    """
     context = click.get_current_context()
-    given = []
+    active_filters = []
     for option in context.command.params:
         flag = option.opts[0]
         name = option.name or ""
@@ -25,11 +29,15 @@ def with_filter_hint(view: View) -> View:
             continue
         match context.params[name]:
             case True:
-                given.append(flag)
+                active_filters.append(flag)
             case float(seconds):
-                given.append(f"{flag} {seconds:.10g}s")
+                active_filters.append(f"{flag} {seconds:.10g}s")
             case str(text) if flag == "--host" and ("@" in text or "=" in text):  # meant for --hosts
-                given.append(f"{flag} {REDACTED}")
+                active_filters.append(f"{flag} {REDACTED}")
             case str(text) if text:
-                given.append(f"{flag} {shlex.quote(printable(text))}")
-    return replace(view, empty_text=f"{view.empty_text} with {' '.join(given)}") if given else view
+                active_filters.append(f"{flag} {shlex.quote(printable(text))}")
+    return (
+        replace(view, empty_text=f"{view.empty_text} with {' '.join(active_filters)}")
+        if active_filters
+        else view
+    )

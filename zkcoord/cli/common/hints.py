@@ -1,4 +1,8 @@
-"""Rewrites the advice in the library's errors for the command line, where there are options and no arguments."""
+"""
+Prints the library's errors, with their hints rewritten for the command line.
+
+The library's messages name Python arguments, such as ``tls=True``. A command's user needs the option, ``--tls``.
+"""
 
 import re
 import sys
@@ -36,35 +40,41 @@ PHRASES = {
     "use a longer timeout": "give a longer --timeout",
 }
 
-#: An argument that has an option of the same name. Inside a path or URL, it is part of the user's own text.
+#: Matches a Python argument that has an option of the same name. Inside a path or URL, it is the user's own text, and
+#: does not match.
 _ARGUMENT = r"(?<![^\s(])(?P<name>auth|acl|ca|certfile|keyfile|keyfile_password|permits)=(?=(?P<next>\S?))"
 
 #: A path in a message, in the quotes of Python or the shell, or bare.
 _PATH = r"""(?P<path>'/(?:'"'"'|[^'\n])*'|"/[^"\n]*"|(?<!\S)/\S+)"""
 
-#: How the library begins an error about a store's URL.
+#: Matches the first word of the library's errors about a store's URL, which `print_error` replaces with the option.
 _CLIENT = re.compile(r"\A(?:client(?= is | has | lists | must list )|RedisLock(?= needs ))")
 
 
 def with_cli_hints(text: str) -> str:
-    """Return a message of the library with advice for the command line. Paths in it stay as they are."""
-    for phrase, instead in PHRASES.items():
+    """Return a message of the library with options in place of Python arguments. Paths in it are not changed."""
+    for phrase, replacement in PHRASES.items():
         if phrase in text:
-            text = re.sub(f"{_PATH}|{re.escape(phrase)}", partial(_unless_path, instead), text)
-    return re.sub(f"{_PATH}|{_ARGUMENT}", lambda found: found["path"] or _as_option(found), text)
+            text = re.sub(f"{_PATH}|{re.escape(phrase)}", partial(_unless_path, replacement), text)
+    return re.sub(f"{_PATH}|{_ARGUMENT}", lambda match: match["path"] or _as_option(match), text)
 
 
 def _unless_path(instead: str, found: re.Match[str]) -> str:
+    """Return the text to substitute for a match: a path stays as it is, and a phrase becomes `replacement`."""
     return found["path"] or instead
 
 
 def explain_for_cli(error: BaseException) -> str:
-    """As `zkcoord.errors.explain`, with advice for the command line."""
+    """Return an error and its notes as one line, with hints for the command line."""
     return with_cli_hints(errors.explain(error))
 
 
 def print_error(error: BaseException, store_option: str = "--hosts") -> None:
-    """Print an error: in one line, or on a terminal with a line for each note. `store_option` has named the store."""
+    """
+    Print an error to stderr: on a terminal with a line for each note, elsewhere as one line.
+
+    `store_option` is the option or variable with which the user named the store.
+    """
     is_terminal = stderr.structured_sink is None and sys.stderr.isatty()
     text = with_cli_hints(_in_lines(error)) if is_terminal else explain_for_cli(error)
     stderr.say(_CLIENT.sub(store_option, text))
@@ -80,5 +90,6 @@ def _in_lines(error: BaseException) -> str:
 
 
 def _as_option(argument: re.Match[str]) -> str:
+    """Return the option for a match of `_ARGUMENT`, followed by a space if the message gives it a value."""
     has_value = argument["next"] not in ",;:.)"
     return f"--{argument['name'].replace('_', '-')}{' ' * has_value}"

@@ -1,4 +1,13 @@
-"""`LeaseAdmin`: a command's view of Redis or a database, with the state of each holder's lease."""
+"""
+`LeaseAdmin`: how commands for operators, such as ``locks`` and ``break``, inspect and change Redis or a database.
+
+These stores keep each lock for a limited time, its *lease*, which the holder renews. They have no tree: a path is only
+a name, and the locks under a *root* are found by their prefix.
+
+A *member* is one holder or waiter of a lock. A *record* is data that a recipe stores, and belongs to a lock: the
+records of the job at ``PATH`` belong to ``PATH/lock``. A *reservation* is a lock whose *places* are records that are
+held by names instead of processes. Its callers wait in the queue of an ordinary lock, its *queue lock*.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,15 +34,20 @@ from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.common.views import next_command_hint, path_text
 from zkcoord.errors import ConfigError, ConnectionLostError
 
-#: Locks that one step reads.
+#: The maximum number of locks that one operation reads.
 _BATCH = 450
 
-#: Records that one step deletes, each in a transaction of its own.
+#: The maximum number of records that one operation deletes, each in a transaction of its own.
 _REMOVED = 50
 
 
 class LeaseAdmin(BaseAdmin):
-    """Does not connect before its first use. Close it after `refresh`."""
+    """
+    The `BaseAdmin` for Redis and SQL. It connects at its first use. Call `close` after `refresh`.
+
+    Unless `may_create` is set, the constructor raises `ConfigError` if connecting would create an empty store, such as
+    a new SQLite file.
+    """
 
     def __init__(
         self,
@@ -48,13 +62,13 @@ class LeaseAdmin(BaseAdmin):
             server.driver.check_exists(server.client)
         self.server = server
         self.lease_store_name: str = server.driver.name
-        self._finder: LockFinder | None = None  # of the last listing
-        self._is_repeated = False  # whether that is kept for all further ones
+        self._finder: LockFinder | None = None  # lists the held locks; that of the last listing
+        self._is_repeated = False  # whether all further listings reuse `_finder`
         self._rows: tuple[LockRow, ...] = ()  # the result of the last `refresh`
         self._recorded: set[str] | None = None  # the paths with records that the last `job_paths` has found
 
     def connect(self) -> None:
-        """Wait for the first answer. The reads then get all of ``--timeout``, since loading a driver can be slow."""
+        """Wait for a first reply. Then restart the deadline, since loading a database driver can be slow."""
         try:
             read_queue(self.server, "/", self._settings.timeout)
         except ConnectionLostError as error:
@@ -67,6 +81,7 @@ class LeaseAdmin(BaseAdmin):
         return self.server.request_count
 
     def ping(self, path: str) -> float:
+        """Send one small request, and return the seconds that its reply took."""
         began = clock.now()
         read_queue(self.server, "/", self._settings.timeout / 3)
         return clock.now() - began
@@ -79,13 +94,18 @@ class LeaseAdmin(BaseAdmin):
             raise error
 
     def members(self, path: str) -> tuple[Member, ...]:
+        """Return the holders and waiters of one lock."""
         return next((row.members for row in self._read([path])), ())
 
     def suggest_path(self, path: str) -> None:
-        """Point to the locks of worker ids. To find other locks below a path would take a search of the whole store."""
+        """
+        If worker ids are held at `path`, say on stderr that their locks are below it.
+
+        Other locks below a path are not suggested, since finding them would take a search of the whole store.
+        """
         if self._settings.is_json:
             return
-        with suppress(ConfigError, ConnectionLostError):  # the answer holds without this hint
+        with suppress(ConfigError, ConnectionLostError):  # the result is right without this hint
             if self.members(worker_semaphore_path(path)):
                 click.echo(
                     f"each worker id is a lock such as {path_text(path)}/0; {next_command_hint(path)}",
@@ -93,19 +113,26 @@ class LeaseAdmin(BaseAdmin):
                 )
 
     def find_open_transaction(self, path: str) -> tuple[Member, int | None] | None:
+        """
+        Check whether a database transaction still keeps a lock that has no holder.
+
+        If so, return the last holder, and the pid of PostgreSQL's backend if that is known. Return None if not, or if
+        the check fails.
+        """
         find = partial(self.server.driver.find_open_transaction, name=path)
-        with suppress(ConfigError, ConnectionLostError):  # the rest of the answer holds without it
-            if found := run_with_retries(
+        with suppress(ConfigError, ConnectionLostError):  # the rest of the result is right without this check
+            if transaction := run_with_retries(
                 self.server, find, (self.deadline.remaining() or 0.0) / 2, each_s=math.inf
             ):
-                last = QueueEntry("", found.data.encode(), found.token, 0)
-                return members_with_leases(path, [last])[0], found.backend_pid
+                last_holder = QueueEntry("", transaction.data.encode(), transaction.token, 0)
+                return members_with_leases(path, [last_holder])[0], transaction.backend_pid
         return None
 
     def limit_of(self, path: str) -> int | None:
         return next((row.limit for row in self._read([path])), None)
 
     def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
+        """Yield the members and the limit of each lock under `root` that has at least `least` members."""
         return ((row.members, row.limit) for row in self._read_all(root) if len(row.members) >= least)
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
@@ -113,23 +140,27 @@ class LeaseAdmin(BaseAdmin):
             yield LockView(row.path, row.dialect, row.members, row.waiters, row.limit)
 
     def departed_members(self, members: set[Member]) -> set[Member]:
+        """Return the subset of `members` that are no longer in their queues with the same token."""
         rows = self._read({member.path for member in members})
-        there = {(row.path, member.name, member.token) for row in rows for member in row.members}
-        return {member for member in members if (member.path, member.name, member.token) not in there}
+        present = {(row.path, member.name, member.token) for row in rows for member in row.members}
+        return {member for member in members if (member.path, member.name, member.token) not in present}
 
     def locks_in_use(self, locks: Iterable[str]) -> set[str]:
+        """Return the paths among `locks` that have a waiter, or a holder that has not lost the lock."""
         return {row.path for row in self._read(locks) if any(not member.lost_since for member in row.members)}
 
     def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
-        found: dict[str, bytes] = {}
+        """Return the data of those records that exist, by path. `paths_by_lock` has the paths to read."""
+        data_by_path: dict[str, bytes] = {}
         for locks in _batches(wanted):
             read = partial(
                 self.server.record_backend.read_many, wanted={lock: wanted[lock] for lock in locks}
             )
-            found |= {path: record.data for path, record in self._ask(read).items()}
-        return found
+            data_by_path |= {path: record.data for path, record in self._ask(read).items()}
+        return data_by_path
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
+        """Return the paths at which there may be jobs: `root` itself, and each path under it whose lock has records."""
         names = self._ask(
             partial(self.server.record_backend.list_with_records, prefix=root, is_repeated=is_repeated)
         )
@@ -138,53 +169,72 @@ class LeaseAdmin(BaseAdmin):
         return sorted(_under(root, paths | {root} - {"/"}))
 
     def partitioner_paths(self, root: str) -> list[str]:
-        """Their records are where those of jobs are."""
+        """Return the paths under `root` that may be partitioners. Their records are stored like those of jobs."""
         if self._recorded is None:
             with suppress(ConfigError):  # a user of plain locks may have no access to records
                 self.job_paths(root, is_repeated=False)
         return sorted(_under(root, self._recorded or ()))
 
     def known_paths(self, root: str) -> set[str]:
+        """
+        Return the paths under `root` of the jobs, and of the locks that are held or have records.
+
+        The internal locks of reservations are left out.
+        """
         held = self._ask(partial(self.server.record_backend.list_held, prefix=root))
         recorded = self._ask(partial(self.server.record_backend.list_with_records, prefix=root))
-        jobs = {name for name in recorded if name.endswith("/lock")}
+        job_locks = {name for name in recorded if name.endswith("/lock")}
         locks = {
             name
-            for name in (held | recorded) - jobs
+            for name in (held | recorded) - job_locks
             if not (name.endswith(QUEUE_LOCK_SUFFIX) or is_name_lock(name))
         }
-        return set(_under(root, locks | {name.removesuffix("/lock") for name in jobs}))
+        return set(_under(root, locks | {name.removesuffix("/lock") for name in job_locks}))
 
     def read_reservations(self, root: str) -> RecordsSnapshot:
-        records = self.server.record_backend
+        """
+        Return the records of the reservations under `root`, with the earliest server time at which a batch was read.
+
+        After a listing of locks, a lack of permission is no error: it is added to `unreadable_znodes`.
+        """
+        backend = self.server.record_backend
         find = (
             self._finder.list_reservations
             if self._finder
-            else partial(records.list_reservations, prefix=root)
+            else partial(backend.list_reservations, prefix=root)
         )
         try:
             batches = _batches(_under(root, self._ask(find)))
-            surveys = [self._ask(partial(records.read_reservations, lines=lines)) for lines in batches]
+            snapshots = [self._ask(partial(backend.read_reservations, lines=lines)) for lines in batches]
         except ConfigError:  # a user of plain locks may lack the permissions for records
             if self._finder is None:
                 raise
             self.unreadable_znodes.add("reservations")
             return RecordsSnapshot({}, 0)
-        found = {path: one for survey in surveys for path, one in survey.records.items()}
-        return RecordsSnapshot(found, min(filter(None, (survey.now_ms for survey in surveys)), default=0))
+        stored_by_path = {path: stored for snapshot in snapshots for path, stored in snapshot.records.items()}
+        return RecordsSnapshot(
+            stored_by_path, min(filter(None, (snapshot.now_ms for snapshot in snapshots)), default=0)
+        )
 
     def remove_places(self, found: Mapping[str, StoredRecord]) -> Iterator[tuple[str, bool]]:
-        """Delete records unless they have changed, and yield whether each is gone. Each batch has all of --timeout."""
+        """
+        Delete records, given by path, unless they have changed. Yield each path, and whether its record is gone.
+
+        Each batch gets the whole of ``--timeout``.
+        """
 
         def remove(connection: Any, paths: list[str]) -> list[bool]:
-            step = self.server.record_backend.remove
-            return [step(connection, queue_lock_of(path), path, found[path].version) for path in paths]
+            remove_record = self.server.record_backend.remove
+            return [
+                remove_record(connection, queue_lock_of(path), path, found[path].version) for path in paths
+            ]
 
         for paths in _batches(found, _REMOVED):
             self.reset_deadline()
             yield from zip(paths, self._ask(partial(remove, paths=paths)), strict=True)
 
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
+        """Read all locks under `root` for `rows` and `wait_graph`. There are no partial results to yield."""
         self._rows = tuple(self._read_all(root, is_repeated))
         return iter(())
 
@@ -192,6 +242,7 @@ class LeaseAdmin(BaseAdmin):
         return self._rows
 
     def wait_graph(self) -> tuple[WaitGraph, list[tuple[DeadlockEdge, ...]]]:
+        """Return who waits for whom according to the last `refresh`, and the cycles in that graph."""
         graph = WaitGraph((row.members, row.limit) for row in self._rows if len(row.members) > 1)
         return graph, graph.cycles()
 
@@ -199,9 +250,11 @@ class LeaseAdmin(BaseAdmin):
         return LeaseStoreClient(self.server).semaphore(path, permits=None)
 
     def remove_limit(self, path: str) -> bool:
+        """Delete the limit of a semaphore. Return False, and keep the limit, if it has holders or waiters."""
         return self._ask(stored_participants_at(self.server.current_renewer(), path).remove_limit)
 
     def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
+        """Break a hold; return False if it was already released. These stores cannot revoke, so `verb` is ignored."""
         return break_hold(self.server, holder, self._settings.timeout)
 
     def close(self) -> None:
@@ -209,9 +262,13 @@ class LeaseAdmin(BaseAdmin):
             self._finder.close()
 
     def _ask[T](self, step: Callable[[Any], T]) -> T:
+        """
+        Call `operation` with a connection, and return its result. Failed attempts are repeated until the deadline.
+        """
         return run_with_retries(self.server, step, self.deadline.remaining(), each_s=math.inf)
 
     def _read_all(self, root: str, is_repeated: bool = False) -> Iterator[LockRow]:
+        """Yield the held locks under `root`. If the listing `is_repeated`, later calls reuse its `LockFinder`."""
         if self._finder is None or not self._is_repeated:
             store = self.server.current_renewer().store
             self._is_repeated = is_repeated
@@ -219,29 +276,30 @@ class LeaseAdmin(BaseAdmin):
                 store, self.server.record_backend, root, is_repeated
             )
         yield from self._read(
-            one for one in _under(root, self._ask(self._finder.list_held)) if not is_name_lock(one)
+            path for path in _under(root, self._ask(self._finder.list_held)) if not is_name_lock(path)
         )
 
     def _read(self, locks: Iterable[str]) -> Iterator[LockRow]:
-        """Yield those of the locks that have members or a limit, in the order of their paths."""
+        """Read the locks at these paths, in sorted batches, and yield each lock that has members or a limit."""
         for names in _batches(locks):
             for path, listing in self._ask(
                 partial(self.server.record_backend.read_queues, names=names)
             ).items():
-                standings, limit = queue_and_limit_of(path, listing)
-                if standings or limit:
-                    yield self._row(path, members_with_leases(path, standings), limit)
+                entries, limit = queue_and_limit_of(path, listing)
+                if entries or limit:
+                    yield self._row(path, members_with_leases(path, entries), limit)
 
     def _row(self, path: str, members: tuple[Member, ...], limit: int | None) -> LockRow:
-        held = [member.held_since or member.since for member in members if member.holds]
-        waiting = [member.since for member in members if not (member.holds or is_standby(member))]
+        """Sum up the members of a lock. The candidates in an election do not count towards `waiting_since`."""
+        hold_starts = [member.held_since or member.since for member in members if member.holds]
+        wait_starts = [member.since for member in members if not (member.holds or is_standby(member))]
         return LockRow(
             path,
             self.lease_store_name,
-            holders=len(held),
-            waiters=len(members) - len(held),
-            held_since=min(filter(None, held), default=None),
-            waiting_since=min(filter(None, waiting), default=None),
+            holders=len(hold_starts),
+            waiters=len(members) - len(hold_starts),
+            held_since=min(filter(None, hold_starts), default=None),
+            waiting_since=min(filter(None, wait_starts), default=None),
             sequences_left=None,
             members=members,
             limit=limit,
@@ -249,6 +307,7 @@ class LeaseAdmin(BaseAdmin):
 
 
 def _batches(paths: Iterable[str], size: int = 0) -> Iterator[list[str]]:
+    """Sort the paths, and split them into lists of at most `size`; 0 means `_BATCH`."""
     ordered = sorted(paths)
     size = size or _BATCH
     return (ordered[start : start + size] for start in range(0, len(ordered), size))

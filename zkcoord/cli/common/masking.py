@@ -1,8 +1,9 @@
 """
 Keeps the password of a misplaced URL out of a command's messages and tables.
 
-A URL is a valid path or filter, and scripts may use one as a lock's name, so it is not rejected. For the same reason,
-output for programs keeps stored names as they are. The output of child processes does not pass through here.
+A URL is *misplaced* if it was given anywhere but in ``--hosts``. A URL is a valid path or filter, and scripts may use
+one as a lock's name, so it is not rejected. For the same reason, output for programs keeps stored names as they are.
+The output of child processes does not pass through here.
 """
 
 import re
@@ -11,11 +12,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
-# In https://host:8080/@name, the number is a port. redis-cli takes a single word before the @ for the password.
+# Patterns for the login in a URL. Their groups are the scheme, "user:", the password and the start of the host. The
+# first skips https://host:8080/@name, where the number is a port. The second has no user, since redis-cli takes a
+# single word before the @ for the password.
 _LOGINS = (
     r"(?s)\b(\w+)://([^:/]*:)(?!\d{1,5}/)(.+)@(\w*)",
     r"(rediss?|valkeys?)://()([^:/]+)@(\w*)",
 )
+#: The pattern for a password in a URL's query. Its groups are the option's name with "=", and the password.
 _OPTION = r"(?i)[?&;](\w*(?:password|passwd|pwd)=)([^&]+)"
 
 #: The rest of a word, up to the end of a JSON string or a terminal's escape sequence.
@@ -31,7 +35,7 @@ def masking_passwords(urls: Iterable[str]) -> Iterator[None]:
 
 
 def masked(text: str) -> str:
-    """Mask a message that is not written to `sys.stdout` or `sys.stderr`."""
+    """Hide the passwords in a message that bypasses `sys.stdout` and `sys.stderr`, if `masking_passwords` is active."""
     stream: object = sys.stderr
     return stream.mask(text) if isinstance(stream, _Masked) else text
 
@@ -56,7 +60,7 @@ def _patterns(url: str) -> Iterator[str]:
 
 
 class _Masked:
-    """Wraps a text stream."""
+    """Wraps a text stream, and replaces passwords with stars in all that is written. `exact` is the wrapped stream."""
 
     def __init__(self, stream: TextIO, patterns: list[re.Pattern[str]]) -> None:
         self.exact = stream

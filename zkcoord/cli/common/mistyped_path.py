@@ -1,4 +1,8 @@
-"""Suggests the path that a user at a terminal may have meant. It walks down the path, and never reads the tree."""
+"""
+Suggests the znode that a user at a terminal may have meant by a path that does not exist.
+
+The search follows the path one segment at a time, and never reads the whole tree.
+"""
 
 import sys
 from contextlib import suppress
@@ -23,26 +27,30 @@ _SIMILAR = 0.75
 
 
 def suggest_spelling(settings: CliSettings, look: BaseAdmin, path: str) -> None:
-    """Name on stderr a znode that resembles a missing one. Scripts get no suggestion, and pay for none."""
+    """Name on stderr a znode that resembles the missing `path`. Scripts get no suggestion, and lose no time on it."""
     if not isinstance(look, ZkAdmin) or settings.is_json or not (sys.stdout.isatty() and sys.stderr.isatty()):
         return
     with suppress(ConnectionLostError):  # this is only a hint
-        meant = _nearest(look.client, path, look.deadline.within(_LIMIT_S))
-        if meant and meant != path:
-            click.echo(f"hint: did you mean {path_text(meant)}?", err=True)
+        suggestion = _nearest(look.client, path, look.deadline.within(_LIMIT_S))
+        if suggestion and suggestion != path:
+            click.echo(f"hint: did you mean {path_text(suggestion)}?", err=True)
 
 
 def _nearest(client: KazooClient, path: str, deadline: Deadline) -> str | None:
-    """Return the path with the most similar name in place of each missing one; None if one resembles nothing."""
-    found = ""
+    """
+    Return `path` with each segment that does not exist replaced by the most similar one that does.
+
+    Return None if a missing segment resembles no child, or if the deadline passes.
+    """
+    corrected = ""
     for name in path.split("/")[1:]:
-        if reply_if_readable(client.exists_async(f"{found}/{name}"), deadline) is None:
-            children = reply_if_readable(client.get_children_async(found or "/"), deadline) or ()
+        if reply_if_readable(client.exists_async(f"{corrected}/{name}"), deadline) is None:
+            children = reply_if_readable(client.get_children_async(corrected or "/"), deadline) or ()
             by_lowercase = {child.lower(): child for child in children}
-            in_time = takewhile(lambda _: not deadline.is_over, by_lowercase)
-            similar = get_close_matches(name.lower(), in_time, n=1, cutoff=_SIMILAR)
+            candidates = takewhile(lambda _: not deadline.is_over, by_lowercase)
+            similar = get_close_matches(name.lower(), candidates, n=1, cutoff=_SIMILAR)
             if not similar or deadline.is_over:
                 return None
             name = by_lowercase[similar[0]]
-        found += f"/{name}"
-    return found
+        corrected += f"/{name}"
+    return corrected

@@ -1,4 +1,8 @@
-"""Gives a command that reads locks its look at the store. On ZooKeeper, nothing of the other stores is loaded."""
+"""
+Opens the `BaseAdmin` through which a command inspects its store: ZooKeeper, or else Redis or a database.
+
+On ZooKeeper, the code for the other stores is not loaded.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -14,45 +18,64 @@ lazy from zkcoord.cli.common.lease_admin import LeaseAdmin
 def open_for_reading(
     settings: CliSettings, *, may_create: bool = False, has_one_lock: bool = False
 ) -> Iterator[BaseAdmin]:
-    """As `open_zk_admin`, for a command that works on every store. A missing SQLite file is an error unless
-    `may_create`."""
+    """
+    Connect to the store, yield its `BaseAdmin`, and close it afterwards.
+
+    If the command is slow to print anything, a message on the terminal says what it waits for.
+
+    Args:
+        settings: the shared options.
+        may_create: whether a missing SQLite file may be created. Otherwise it is an error.
+        has_one_lock: whether the command uses only one lock, which lets it save database connections.
+    """
     if settings.driver.has_znodes:
-        with open_zk_admin(settings) as look:
-            yield look
+        with open_zk_admin(settings) as admin:
+            yield admin
         return
     with (
-        reporting_slow_wait(settings) as begin,
+        reporting_slow_wait(settings) as before_output,
         closing(
             LeaseAdmin(
-                settings, make_server(settings, has_one_lock=has_one_lock), begin, may_create=may_create
+                settings,
+                make_server(settings, has_one_lock=has_one_lock),
+                before_output,
+                may_create=may_create,
             )
-        ) as leases,
+        ) as lease_admin,
     ):
-        leases.connect()
-        with leases.explaining_timeout():
-            yield leases
+        lease_admin.connect()
+        with lease_admin.explaining_timeout():
+            yield lease_admin
 
 
 @contextmanager
 def open_for_action(
     settings: CliSettings, *, may_create: bool = False, has_one_lock: bool = False
 ) -> Iterator[BaseAdmin]:
-    """As `open_for_reading`, for a command that may ask or print at any time. Connecting does not shorten its
-    deadline."""
-    with open_for_reading(settings, may_create=may_create, has_one_lock=has_one_lock) as look:
-        look.before_output()
-        look.reset_deadline()
-        yield look
+    """
+    Connect to the store, and yield its `BaseAdmin`, for a command that may prompt or print at any time.
+
+    It takes the arguments of `open_for_reading`. Once connected, it cancels the message about a slow wait, and gives
+    the command the whole of ``--timeout`` again.
+    """
+    with open_for_reading(settings, may_create=may_create, has_one_lock=has_one_lock) as admin:
+        admin.before_output()
+        admin.reset_deadline()
+        yield admin
 
 
 @contextmanager
 def open_for_monitoring(settings: CliSettings, session_s: float) -> Iterator[BaseAdmin]:
-    """Yield a `BaseAdmin` that counts its requests and is not connected yet, for a command that outlasts outages."""
+    """
+    Yield a `BaseAdmin` that counts its requests and is not connected yet, for a command that outlasts outages.
+
+    `session_s` is ZooKeeper's session timeout, unless the user gave ``--session-timeout``.
+    """
     if settings.driver.has_znodes:
         with make_coordinator(settings, session_timeout=session_s) as coordinator:
-            look = ZkAdmin(settings, coordinator)
-            look.count_requests()
-            yield look
+            admin = ZkAdmin(settings, coordinator)
+            admin.count_requests()
+            yield admin
         return
-    with closing(LeaseAdmin(settings, make_server(settings))) as leases:
-        yield leases
+    with closing(LeaseAdmin(settings, make_server(settings))) as lease_admin:
+        yield lease_admin

@@ -1,7 +1,8 @@
 """
-Ends a command whose parent has ended, as the shell of a pipeline's cancelled step does.
+Ends a command whose parent process has ended, for example the shell of a cancelled step in a CI pipeline.
 
-Only a change of the parent's pid shows that: 0, 1 and a subreaper can all be the first. On Windows, it never changes.
+The only sign of that is a change of the parent's pid. The value itself says nothing, since 0, 1 or a subreaper can be
+the parent from the start. On Windows, the pid never changes.
 """
 
 import os
@@ -15,7 +16,7 @@ from zkcoord import _platform
 #: Seconds between two checks.
 _POLL_S = 0.5
 
-#: The parent when the command line began. `main` sets it, before the slow imports.
+#: The parent's pid when the command line started. `cli.main` sets it before the slow imports.
 first_pid: int | None = None
 
 
@@ -25,29 +26,35 @@ class Orphaned(BaseException):
 
 @contextmanager
 def ended_with_parent() -> Iterator[Callable[[], None]]:
-    """Raise `Orphaned` in the main thread once the parent has ended. Yield a function that checks this at once."""
-    pid = os.getppid() if first_pid is None else first_pid
-    is_over = threading.Event()
+    """
+    Raise `Orphaned` in the main thread if the parent ends during the ``with`` block.
+
+    A background thread polls the parent's pid, and sends a signal whose handler raises. Yields a function that makes
+    the same check at once.
+    """
+    parent_pid = os.getppid() if first_pid is None else first_pid
+    is_done = threading.Event()
     has_raised = False
 
     def check() -> None:
         nonlocal has_raised
-        if os.getppid() != pid:
+        if os.getppid() != parent_pid:
             has_raised = True
             raise Orphaned
 
     def wake(*_: object) -> None:
-        if not has_raised:  # the clean-up must run
+        if not has_raised:  # a second exception would interrupt the clean-up
             check()
 
     def watch() -> None:
-        while not is_over.wait(_POLL_S):
-            if os.getppid() != pid:
+        while not is_done.wait(_POLL_S):
+            if os.getppid() != parent_pid:
                 _platform.wake_main_thread()
 
     with ExitStack() as stack:
         if _platform.WAKE_SIGNAL and threading.current_thread() is threading.main_thread():
+            # Install the handler now, and restore the previous one at the end.
             stack.callback(signal.signal, _platform.WAKE_SIGNAL, signal.signal(_platform.WAKE_SIGNAL, wake))
-            stack.callback(is_over.set)
+            stack.callback(is_done.set)
             threading.Thread(target=watch, name="zkcoord-cli-parent", daemon=True).start()
         yield check

@@ -1,7 +1,9 @@
 """
-Shows a rate limit as one member of a reservation, which sums up its starts and pauses. No I/O.
+Sums up a rate limit as a single `Member`, so that the commands can list it like the holder of a lock. No I/O.
 
-`zkcoord.recipes._rate_limit.record` describes the records.
+A rate limit is stored as a *reservation*: a set of records that each expire after some time. A *start* is one use of
+the rate limit, and a *window* is one of its rules, such as 100 starts per minute. A *pause* is a record that blocks all
+starts; an operator or a program can add one. `zkcoord.recipes._rate_limit.record` describes the records.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,19 +17,19 @@ lazy from zkcoord.recipes._rate_limit.record import is_rate_record
 lazy from zkcoord.recipes._rate_limit.usage import WindowUsage, usage_of
 lazy from zkcoord.recipes._reservation.places import starter_of
 
-#: The most characters of an error, which has a path twice.
+#: The maximum length of an error's text, which contains a path twice.
 _MAX_ERROR_LENGTH = 2_500
 
 
 @dataclass(unsafe_hash=True)
 class RateLimitMember(Member):
     """
-    A whole rate limit. Its `weight` and `limit` are what the first window has used and allows.
+    A whole rate limit. Its `weight` is how much of the first window is used, and its `limit` how much is allowed.
 
     Attributes:
-        windows: empty if it has no starts, or if a record cannot be read.
-        pause: the pause that ends last.
-        waiting_processes: how many processes have claimed room for a waiter.
+        windows: the usage of each window; empty if there are no starts, or if a record cannot be read.
+        pause: the pause that ends last; None if there is no pause.
+        waiting_processes: how many processes have claimed capacity for a waiter.
         error: why a record cannot be read, with the remedy.
     """
 
@@ -49,14 +51,15 @@ def is_pause_of_a_program(record_path: str) -> bool:
 
 def summed_up(holders: Sequence[Member], survey: RecordsSnapshot) -> RateLimitMember | None:
     """
-    Return one member in place of the pauses and places of a rate limit; None for any other reservation.
+    Return one member that replaces all `holders` of a rate limit; None if the reservation is not a rate limit.
 
-    `holders` has a member for each record of `survey` that has not expired, oldest first.
+    `holders` has a member for each record of `snapshot` that has not expired, oldest first.
     """
     records = [member for member in holders if is_rate_record(_record_path(member))]
     old_starts = [member for member in holders if starter_of(member.label)]
-    own_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
-    evidence = records or old_starts or own_pauses
+    program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
+    # Only a rate limit writes any of these three kinds of record.
+    evidence = records or old_starts or program_pauses
     if not evidence:
         return None
 
@@ -101,5 +104,6 @@ def _record_path(member: Member) -> str:
 
 
 def _seconds_left(member: Member) -> float:
+    """Return the seconds until a member's record expires; infinity if it has no expiry."""
     left_s = member.client.left_s if isinstance(member.client, LeaseClient) else None
     return inf if left_s is None else left_s

@@ -1,4 +1,10 @@
-"""Prints views as a table, tab-separated lines or JSON. Lines appear while others are still being read."""
+"""
+Prints a `View`, which is a command's list of rows, as a table, as tab-separated lines or as JSON.
+
+Rows are printed in *chunks*, so that the first appear while others are still being read. A table is fitted to the
+terminal: it drops columns by their `ColumnPriority`, and cuts cells by their `ColumnKind`. A *process* is a cell of the
+form ``host:pid``, which `process_names` shortens.
+"""
 
 import json
 import math
@@ -19,8 +25,9 @@ from zkcoord.cli.common.views import MAX_PATH_LENGTH, Summary, View, ViewRow
 #: Width of a table that is not printed to a terminal.
 _FILE_WIDTH = 160
 
-#: Rows are printed in chunks of this many, or after this time. A table's column widths come from its first chunk.
+#: The maximum number of rows in a chunk. A table's columns are chosen by its first chunk.
 _CHUNK = 500
+#: Seconds after which the next row ends a chunk, even if the chunk is not full.
 _CHUNK_S = 0.5
 
 #: Spaces between two columns of a table.
@@ -28,25 +35,31 @@ _GAP = 2
 
 
 class _WidthLimits(NamedTuple):
-    """To which widths cells may be cut."""
+    """The widths to which the cells of text columns and of path columns may be cut."""
 
     text: int
     path: int
-    keeps_processes: bool = False  # otherwise, they are shortened as far as they can be told apart
+    keeps_processes: bool = False  # if False, processes may be shortened as long as they stay distinct
 
 
-#: One long label or path does not cost a column: those of `ColumnPriority.DETAIL` must fit with the first limits, the
-#: more important ones with the second, and those of `ColumnPriority.NEEDED` with the last.
+#: A column is kept if the table fits once its cells are cut, so that one long label or path does not cost a column.
+#: These limits apply to a column of `ColumnPriority.DETAIL`.
 _ROOMY = _WidthLimits(30, 48, keeps_processes=True)
+#: The limits for a column of `ColumnPriority.USEFUL` or `ColumnPriority.IMPORTANT`.
 _TIGHT = _WidthLimits(14, 48)
+#: The limits for a column of `ColumnPriority.NEEDED`.
 _LEAST = _WidthLimits(0, 10)
 
-#: The steps in which a table that is too wide shrinks.
+#: The limits that are applied, one after another, to a table that is too wide.
 _STEPS = (_ROOMY, _TIGHT, _WidthLimits(10, 48), _WidthLimits(10, 10), _LEAST)
 
 
 class _ColumnWidths(NamedTuple):
-    """The widths that a column's cells need. They differ only for processes."""
+    """
+    The widths that a column's cells need: uncut, without the hosts' domains, and at their shortest.
+
+    The three differ only in a column of processes.
+    """
 
     whole: int
     without_domains: int
@@ -54,6 +67,8 @@ class _ColumnWidths(NamedTuple):
 
 
 class _Chunk(NamedTuple):
+    """Rows that are printed together. `is_last` is set only if it is known that no more rows follow."""
+
     entries: list[ViewRow]
     is_last: bool = False
 
@@ -98,12 +113,13 @@ def is_table(output: str | None) -> bool:
 
 
 def _json(chunks: Iterable[_Chunk]) -> int:
+    """Print the rows as a JSON list, and return their number."""
     count = 0
     try:
         for chunk in chunks:
-            for entry in chunk.entries:
+            for row in chunk.entries:
                 # `default=dict` is for mappings of other types.
-                text = textwrap.indent(json.dumps(entry.data, indent=2, default=dict), "  ")
+                text = textwrap.indent(json.dumps(row.data, indent=2, default=dict), "  ")
                 print(f"{',' if count else '['}\n{text}", end="", file=unmasked_stdout())
                 count += 1
             sys.stdout.flush()
@@ -116,6 +132,7 @@ def _json(chunks: Iterable[_Chunk]) -> int:
 
 
 def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
+    """Print the headings and the rows as tab-separated lines, and return the number of rows. No rows, no headings."""
     count = 0
     for chunk in chunks:
         rows = [view.plain_fields(entry) for entry in chunk.entries]
@@ -128,6 +145,11 @@ def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
 
 
 def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
+    """
+    Print the rows as a table, and return their number.
+
+    Below it come the details of rows that were cut, the cut paths in full (on stderr), and the view's summary.
+    """
     from rich.console import Console  # slow to load, and only needed here
     from rich.text import Text
 
@@ -136,10 +158,10 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
     count = 0
     table = TableLayout(view.columns, width)
     try:
-        for entries, is_last in chunks:
+        for rows, is_last in chunks:
             if not (count or is_wide):
-                table.choose_columns(entries, are_all=is_last)
-            headings, *lines = (line.rstrip() for line in table.lines(entries))
+                table.choose_columns(rows, are_all=is_last)
+            headings, *lines = (line.rstrip() for line in table.lines(rows))
             if not count:
                 console.print(Text(truncate(view.title, width), style="italic"), soft_wrap=True)
                 console.print(Text(headings, style="bold"), soft_wrap=True)
@@ -157,57 +179,67 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
     return count
 
 
-def _answer_lines(answer: Summary, width: int) -> Iterator[str]:
-    """Hosts, paths and the command stay on one line, for users to copy."""
+def _answer_lines(summary: Summary, width: int) -> Iterator[str]:
+    """Yield the lines of a summary, wrapped to `width`. Hosts, paths and the command are not broken, for copying."""
     yield ""
-    for sentence in answer.sentences:
+    for sentence in summary.sentences:
         yield from wrap(sentence, width, breaks_words=False)
-    hint = f"hint: {answer.hint}{':' if answer.command else ''}"
-    if cell_len(f"{hint} {answer.command}") <= width:
-        yield f"{hint} {answer.command}".rstrip()
+    hint = f"hint: {summary.hint}{':' if summary.command else ''}"
+    if cell_len(f"{hint} {summary.command}") <= width:
+        yield f"{hint} {summary.command}".rstrip()
     else:
         yield from wrap(hint, width, breaks_words=False)
-        if answer.command:
-            yield f"  {answer.command}"
+        if summary.command:
+            yield f"  {summary.command}"
 
 
 class TableLayout:
     """
-    Lays out entries with one line for each. If that is too wide, it drops columns, and cuts cells.
+    Lays out rows with one line for each. If the table is too wide, it drops columns and cuts cells.
+
+    Call `choose_columns` once, unless all columns are wanted, and then `lines` for each chunk.
 
     Attributes:
-        details: the lines of `ViewRow.details` of the entries that were cut.
-        cut_paths: the paths that were cut, as keys.
+        details: the lines to print below the table: the `ViewRow.details` of each row that was cut.
+        cut_paths: the full text of the paths that were cut. The dict serves as an ordered set.
     """
 
     def __init__(self, columns: Sequence[Column], width: int) -> None:
         self._columns = columns
         self._width = width
-        self._is_short = False
+        self._is_short = False  # whether the rows' `short_cells` are used
         self._names = ProcessNames()
-        self._sizes: dict[Column, _ColumnWidths] = {}  # of all lines so far
+        self._sizes: dict[Column, _ColumnWidths] = {}  # the greatest widths of all rows so far
         self.details: list[str] = []
         self.cut_paths: dict[str, None] = {}
 
     def choose_columns(self, entries: list[ViewRow], *, are_all: bool) -> None:
-        """Keep the columns for which these entries leave room. If they `are_all`, drop the empty ones."""
+        """
+        Choose the columns that fit with these rows. If the rows `are_all` of the table, drop the empty columns.
+
+        The needed columns come first. Each other column is then added, by priority, if the table still fits.
+        """
         offered = [column for column in self._columns if column.priority > ColumnPriority.WIDE]
         cells = self._cells(offered, entries)
         empty = {column for column in offered[1:] if set(cells[column]) == {"-"}}
         if are_all:
             offered = [column for column in offered if column not in empty]
+        # A table without a column for liveness shows the states in the cells of its processes, so measure both cases.
         sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
 
         def fits(columns: list[Column], limits: _WidthLimits) -> bool:
-            known = sizes[_lacks_liveness(columns)]
-            return _total([_within(column, known[column], limits) for column in columns]) <= self._width
+            column_sizes = sizes[_lacks_liveness(columns)]
+            return (
+                _total([_within(column, column_sizes[column], limits) for column in columns]) <= self._width
+            )
 
-        main = [column for column in offered if column.priority > ColumnPriority.DETAIL]
-        if any(entry.short_cells for entry in entries) and not fits(main, _ROOMY):
+        main_columns = [column for column in offered if column.priority > ColumnPriority.DETAIL]
+        if any(row.short_cells for row in entries) and not fits(main_columns, _ROOMY):
             self._is_short = True
             cells = self._cells(offered, entries)
             sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
         chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
+        # If not even the needed columns fit, drop them from the right, and processes last.
         while len(chosen) > 1 and not fits(chosen, _LEAST):
             chosen.remove(min(reversed(chosen), key=lambda column: column.kind is ColumnKind.PROCESS))
         others = (column for column in offered if column.priority < ColumnPriority.NEEDED)
@@ -218,12 +250,12 @@ class TableLayout:
         self._columns = [column for column in offered if column in chosen]
 
     def lines(self, entries: list[ViewRow]) -> list[str]:
-        """Return the headings, and a line for each entry. Columns keep room for the cells of earlier calls."""
+        """Return the line of headings, and a line for each row. Columns also fit the cells of earlier calls."""
         cells = self._cells(self._columns, entries)
         with_state = _lacks_liveness(self._columns)
         for column, size in self._measure(cells, with_state).items():
             self._sizes[column] = _ColumnWidths(*map(max, size, self._sizes.get(column, size)))
-        laid_out = []
+        padded_columns = []
         cut_cells = dict[int, dict[Column, str]]()
         for column, width in _fit(self._sizes, self._width).items():
             if column.kind is ColumnKind.PROCESS:
@@ -231,51 +263,57 @@ class TableLayout:
             else:
                 texts = [*map(str, cells[column])]
             keeps_end = column.kind in (ColumnKind.PATH, ColumnKind.PROCESS)
-            for at, text in enumerate(texts):
+            for index, text in enumerate(texts):
                 if cell_len(text) > width:
-                    cut_cells.setdefault(at, {})[column] = text
-                    texts[at] = truncate(text, width, keeps_end=keeps_end)
-            laid_out.append(
+                    cut_cells.setdefault(index, {})[column] = text
+                    texts[index] = truncate(text, width, keeps_end=keeps_end)
+            padded_columns.append(
                 [set_cell_size(text, width) for text in (truncate(column.heading, width), *texts)]
             )
-        for at in sorted(cut_cells):
-            self._note(entries[at], cut_cells[at])
-        return [(" " * _GAP).join(row) for row in zip(*laid_out, strict=True)]
+        for index in sorted(cut_cells):
+            self._note(entries[index], cut_cells[index])
+        return [(" " * _GAP).join(row) for row in zip(*padded_columns, strict=True)]
 
-    def _note(self, entry: ViewRow, cut_cells: dict[Column, str]) -> None:
-        if entry.details:
-            text, *places = entry.details.splitlines()
-            self.details += ["", *wrap(text, self._width), *places]
+    def _note(self, row: ViewRow, cut_cells: dict[Column, str]) -> None:
+        """Add the details and the full paths of a row that was cut to `details` and `cut_paths`."""
+        if row.details:
+            first_line, *other_lines = row.details.splitlines()
+            self.details += ["", *wrap(first_line, self._width), *other_lines]
         for column, cell in cut_cells.items():
             # A cell of `MAX_PATH_LENGTH` characters was already truncated, so it has no full path to repeat.
             if column.kind is ColumnKind.PATH and len(cell) < MAX_PATH_LENGTH:
                 self.cut_paths[cell.strip()] = None
 
     def _cells(self, columns: Sequence[Column], entries: list[ViewRow]) -> dict[Column, list[object]]:
-        rows = [
+        """Return the cells of each column, with "-" for an empty one. Also register the hosts among them."""
+        cells_by_row = [
             {**entry.cells, **entry.table_cells, **(entry.short_cells if self._is_short else {})}
             for entry in entries
         ]
         cells: dict[Column, list[object]] = {}
         for column in columns:
-            found = (row.get(column.heading) for row in rows)
-            cells[column] = ["-" if cell in (None, "") else cell for cell in found]
+            values = (row.get(column.heading) for row in cells_by_row)
+            cells[column] = ["-" if cell in (None, "") else cell for cell in values]
             if column.kind is ColumnKind.PROCESS:
                 self._names.add_processes(_processes(cells[column]))
         return cells
 
     def _measure(self, cells: dict[Column, list[object]], with_state: bool) -> dict[Column, _ColumnWidths]:
+        """Return the widths that each column needs. `with_state` says whether the processes show their states."""
         sizes = {}
-        for column, own in cells.items():
+        for column, column_cells in cells.items():
             if column.kind is ColumnKind.PROCESS:
-                sizes[column] = _ColumnWidths(*self._names.widths(_processes(own), with_state=with_state))
+                sizes[column] = _ColumnWidths(
+                    *self._names.widths(_processes(column_cells), with_state=with_state)
+                )
             else:
-                widest = max((cell_len(str(cell)) for cell in set(own)), default=0)
+                widest = max((cell_len(str(cell)) for cell in set(column_cells)), default=0)
                 sizes[column] = _ColumnWidths(widest, widest, widest)
         return sizes
 
 
 def _processes(cells: list[object]) -> list[ProcessCell]:
+    """Return the cells of a column of processes, with any plain text wrapped in a `ProcessCell`."""
     return [
         cell if isinstance(cell, ProcessCell) else ProcessCell(str(cell), is_host=False) for cell in cells
     ]
@@ -287,10 +325,12 @@ def _lacks_liveness(columns: Iterable[Column]) -> bool:
 
 def _within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
     """Return the width of a column whose cells are cut to these limits, but not below its heading."""
-    process = size.whole if limits.keeps_processes else size.least
-    limit = {ColumnKind.TEXT: limits.text, ColumnKind.PATH: limits.path, ColumnKind.PROCESS: process}.get(
-        column.kind, size.whole
-    )
+    process_width = size.whole if limits.keeps_processes else size.least
+    limit = {
+        ColumnKind.TEXT: limits.text,
+        ColumnKind.PATH: limits.path,
+        ColumnKind.PROCESS: process_width,
+    }.get(column.kind, size.whole)
     return max(len(column.heading), min(size.whole, limit))
 
 
@@ -303,18 +343,22 @@ def _fit(sizes: dict[Column, _ColumnWidths], width: int) -> dict[Column, int]:
     }
     for limits in _STEPS:
         _shrink(widths, {column: _within(column, size, limits) for column, size in sizes.items()}, width)
-    # Rows that come after the first chunk can need even that.
+    # Rows after the first chunk can still be too wide. Then cut down to one character, and processes last.
     for kinds in ((ColumnKind.TEXT, ColumnKind.PATH), (ColumnKind.PROCESS,)):
         _shrink(widths, {column: 1 for column in sizes if column.kind in kinds}, width)
     return widths
 
 
-def _shrink(widths: dict[Column, int], least: dict[Column, int], width: int) -> None:
-    """Narrow the widest of some columns until the table fits into `width`, or each has its `least` width."""
+def _shrink(widths: dict[Column, int], min_widths: dict[Column, int], width: int) -> None:
+    """
+    Change `widths`: narrow the widest column of `min_widths`, again and again, until the table fits into `width`.
+
+    No column becomes narrower than its minimum.
+    """
     for _ in range(_total([*widths.values()]) - width):
-        if not (wide := [column for column in least if widths[column] > least[column]]):
+        if not (shrinkable := [column for column in min_widths if widths[column] > min_widths[column]]):
             return
-        widths[max(wide, key=widths.__getitem__)] -= 1
+        widths[max(shrinkable, key=widths.__getitem__)] -= 1
 
 
 def truncate(text: str, width: int, *, keeps_end: bool = False) -> str:
@@ -330,6 +374,7 @@ def truncate(text: str, width: int, *, keeps_end: bool = False) -> str:
 
 
 def _total(widths: list[int]) -> int:
+    """Return the width of a table with columns of these widths, including the gaps."""
     return sum(widths) + _GAP * (len(widths) - 1)
 
 
@@ -337,23 +382,24 @@ def wrap(text: str, width: int, *, breaks_words: bool = True) -> list[str]:
     """Wrap a string between words; break only words that are wider than `width`, and only with `breaks_words`."""
     if cell_len(text) <= width:
         return [text]
-    found: list[str] = []
+    lines: list[str] = []
     for word in re.split("(?<! pid) ", text):  # a pid stays with its word
-        if found and cell_len(found[-1]) + 1 + cell_len(word) <= width:
-            found[-1] += f" {word}"
+        if lines and cell_len(lines[-1]) + 1 + cell_len(word) <= width:
+            lines[-1] += f" {word}"
         else:
-            found += chop_cells(word, width) if breaks_words else [word]
-    return found
+            lines += chop_cells(word, width) if breaks_words else [word]
+    return lines
 
 
 def _chunks(entries: Iterable[ViewRow], *, is_quick: bool = False) -> Iterator[_Chunk]:
-    """Group entries that are printed together; with `is_quick`, the first one is not delayed."""
+    """Group rows into chunks. With `is_quick`, the first row is a chunk of its own, so that it is not delayed."""
     chunk: list[ViewRow] = []
-    # A table's time runs from its first entry. Otherwise, that alone would choose the columns on a slow link.
+    # For a table, the first chunk's time runs from its first row. Otherwise, on a slow connection, that row alone would
+    # decide the columns.
     began = -math.inf if is_quick else None
     try:
-        for entry in entries:
-            chunk.append(entry)
+        for row in entries:
+            chunk.append(row)
             began = clock.now() if began is None else began
             if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:
                 yield _Chunk(chunk)

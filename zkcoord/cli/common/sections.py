@@ -1,10 +1,10 @@
-"""Divides the options in a command's ``--help`` into sections, by task."""
+"""Divides the options in a command's ``--help`` into sections with titles."""
 
 from collections.abc import Mapping
 
 import click
 
-#: The shared options. A command's own sections come before these.
+#: The sections of the shared options: their flags, by title. A command's own sections come before these.
 _SHARED = {
     "Connection": "--hosts --timeout --session-timeout",
     "ZooKeeper authentication and TLS": "--auth --auth-file --kerberos --kerberos-service --acl --tls --ca --certfile"
@@ -15,7 +15,12 @@ _SHARED = {
 def write_options(
     command: click.Command, context: click.Context, formatter: click.HelpFormatter, own: Mapping[str, str]
 ) -> None:
-    """Write the options. `own` has the flags of each section by its title; all other options come under "Options"."""
+    """
+    Write a command's options to its help, in sections.
+
+    `own_sections` has the flags of the command's own sections by title, separated by blanks. An option that is in no
+    section comes under "Options".
+    """
     records = {
         max(parameter.opts, key=len): record
         for parameter in command.get_params(context)
@@ -23,6 +28,7 @@ def write_options(
     }
 
     def take(sections: Mapping[str, str]) -> dict[str, list[tuple[str, str]]]:
+        """Remove the options of these sections from `records`, and return them by title."""
         return {
             title: [records.pop(flag) for flag in flags.split() if flag in records]
             for title, flags in sections.items()

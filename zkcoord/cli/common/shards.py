@@ -1,4 +1,9 @@
-"""Which shards of a partitioner have an owner. One without is no lock, so no listing of locks shows it."""
+"""
+Finds out which shards of a partitioner have an owner.
+
+A *partitioner* divides some work into a fixed number of *shards*. A process *owns* a shard by holding its lock. A shard
+without an owner has no lock in the store, so no listing of locks shows it.
+"""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -10,12 +15,12 @@ from zkcoord.cli.common.admin import BaseAdmin, recipe_of
 from zkcoord.cli.common.views import Json, path_text
 from zkcoord.errors import ConfigError, shell_word
 
-#: Most shards without an owner that are named.
+#: The maximum number of unowned shards that a message names.
 _NAMED = 5
 
 
 class ShardOwnership(NamedTuple):
-    """A partitioner at one moment. `unowned` has the paths of the shards without an owner, in their order."""
+    """The state of the partitioner at `path`: its number of `shards`, and the paths of the `unowned` ones in order."""
 
     path: str
     shards: int
@@ -34,8 +39,8 @@ class ShardOwnership(NamedTuple):
         if not self.owned:
             return f"{counts}: look at the members' logs; if it is retired: zkcoord forget {shell_word(self.path)}"
         names = ", ".join(path.rpartition("/")[2] for path in self.unowned[:_NAMED])
-        more = f" and {len(self.unowned) - _NAMED} more" if len(self.unowned) > _NAMED else ""
-        return f"{counts}; nobody has {names}{more}: look at the members' logs"
+        others = f" and {len(self.unowned) - _NAMED} more" if len(self.unowned) > _NAMED else ""
+        return f"{counts}; nobody has {names}{others}: look at the members' logs"
 
     @property
     def data(self) -> dict[str, Json]:
@@ -48,7 +53,7 @@ def shard_paths(path: str, shards: int) -> list[str]:
 
 
 def read_shard_ownerships(look: BaseAdmin, paths: Iterable[str]) -> list[ShardOwnership]:
-    """Return the partitioners among some paths."""
+    """Return the state of each path that is a partitioner, sorted by path. Other paths are skipped."""
     counts: dict[str, int] = {}
     with suppress(ConfigError):  # a user of plain locks may have no access to records
         for path, data in look.read_records({job_lock_path(path): [path] for path in paths}).items():
@@ -56,8 +61,8 @@ def read_shard_ownerships(look: BaseAdmin, paths: Iterable[str]) -> list[ShardOw
             if recipe_of(data) == "partitioner" and isinstance(count, int) and 0 < count <= MAX_SHARDS:
                 counts[path] = count
     shards = {path: shard_paths(path, counts[path]) for path in sorted(counts)}
-    owned = look.locks_in_use([*own for own in shards.values()])
+    owned = look.locks_in_use([*lock_paths for lock_paths in shards.values()])
     return [
-        ShardOwnership(path, len(own), tuple(one for one in own if one not in owned))
-        for path, own in shards.items()
+        ShardOwnership(path, len(lock_paths), tuple(shard for shard in lock_paths if shard not in owned))
+        for path, lock_paths in shards.items()
     ]

@@ -1,1 +1,1 @@
-"""``zkcoord exporter``: metrics for Prometheus. Begin with `command`; `scrape` reads what `metrics` names."""
+"""``zkcoord exporter``: metrics for Prometheus. Begin with `command`; `scrape` reads, and `metrics` formats."""

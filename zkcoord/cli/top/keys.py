@@ -1,4 +1,12 @@
-"""The keys of `zkcoord top`, and the state that they change. No I/O."""
+"""
+The keys of `zkcoord top`, and the state that they change. No I/O.
+
+The screen shows one *page* at a time: the list of locks, the queue of one lock, the history or the help. A line of the
+list is a `LockRow`, and a line of a queue is a `Member`: one holder or waiter.
+
+The user can *revoke* a lock, which asks its holder to release it, or *break* it, which takes it away. Both go through
+three states: the user confirms with "y", types a reason, and then the main loop carries out the action.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,6 +34,7 @@ HELP = (
     ("q, Ctrl-C", "quit"),
 )
 
+#: Sorts a lock without a known start of its hold after all others.
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
@@ -40,21 +49,29 @@ class PendingAction:
 
 @dataclass
 class Page:
+    """One page of the screen, with its search, its selection and its scroll position."""
+
     kind: str  # "locks", "queue", "history" or "help"
     path: str  # the lock, or the path above all shown locks
     search_text: str = ""  # only lines that contain it are shown
     selected_line: int = 0  # number of the selected line, from 0; `scroll_to_selection` corrects it
-    chosen: LockRow | Member | None = (
-        None  # the selection follows it when lines move, except on the first line
-    )
+    # The selected lock or member. The selection follows it when lines move, unless it is on the first line.
+    chosen: LockRow | Member | None = None
     first_visible_line: int = 0  # number of the first line on the screen
 
     def scroll_to_selection(self, lines: Sequence[object], height: int) -> range:
-        """Update the selection for new lines, and return the range of lines on the screen."""
+        """
+        Update the selection for the page's current `lines`, and scroll so that it is visible.
+
+        Return the indexes of the lines on the screen, which has space for `height` of them.
+        """
         if self.chosen is not None and self.selected_line:  # a selection on the first line stays there
-            wanted = _identity(self.chosen)
-            at = next((at for at, one in enumerate(lines) if _identity(one) == wanted), self.selected_line)
-            self.selected_line = at
+            chosen_identity = _identity(self.chosen)
+            index = next(
+                (index for index, line in enumerate(lines) if _identity(line) == chosen_identity),
+                self.selected_line,
+            )
+            self.selected_line = index
         self.selected_line = max(0, min(self.selected_line, len(lines) - 1))
         chosen = lines[self.selected_line] if lines else None
         self.chosen = chosen if isinstance(chosen, LockRow | Member) else None
@@ -67,6 +84,8 @@ class Page:
 
 @dataclass
 class Controls:
+    """All that the user has chosen: the order, the filters, the open pages, and any action in progress."""
+
     sort_key: str = "waiters"
     is_reversed: bool = False
     only_held: bool = False
@@ -75,20 +94,19 @@ class Controls:
     pages: list[Page] = field(default_factory=lambda: [Page("locks", "/")])  # the last one is visible
     input_text: str | None = None  # the search or reason that is being typed
     pending_action: PendingAction | None = None  # the action that the user is asked to confirm
-    confirmed_action: PendingAction | None = (
-        None  # the confirmed action; the main loop carries it out and resets this
-    )
+    # The action that the user has confirmed. The main loop carries it out, and resets this field.
+    confirmed_action: PendingAction | None = None
     message: str = ""  # for the user, until the next key
     height: int = field(default=10, compare=False)  # lines for rows, by which PgUp and PgDn scroll
     has_quit: bool = False  # whether the user has quit
-    can_revoke: bool = True  # whether the store can ask a holder
+    can_revoke: bool = True  # whether the store can ask a holder to release its lock
 
     @property
     def page(self) -> Page:
         return self.pages[-1]
 
     def press(self, key: str) -> None:
-        """Handle a key: a character, or a name as in `terminal`."""
+        """Handle a key, which is a character or a name such as "up", "enter" or "escape"."""
         self.message = ""
         if self.input_text is not None:
             self._type(key, self.input_text)
@@ -100,16 +118,18 @@ class Controls:
             self._choose(key)
 
     def _move(self, key: str) -> bool:
+        """If the key moves the selection, move it and return True. `scroll_to_selection` later keeps it on the page."""
         page = self.page
-        last = 2**31
-        by = {"up": -1, "k": -1, "down": 1, "j": 1, "pageup": -self.height, "pagedown": self.height}
-        by |= {"home": -last, "g": -last, "end": last, "G": last}
-        if key in by:
-            page.selected_line = max(0, page.selected_line + by[key])
+        all_lines = 2**31
+        offsets = {"up": -1, "k": -1, "down": 1, "j": 1, "pageup": -self.height, "pagedown": self.height}
+        offsets |= {"home": -all_lines, "g": -all_lines, "end": all_lines, "G": all_lines}
+        if key in offsets:
+            page.selected_line = max(0, page.selected_line + offsets[key])
             page.chosen = None
-        return key in by
+        return key in offsets
 
     def _choose(self, key: str) -> None:
+        """Handle a key that opens or leaves a page, starts a search or an action, or sorts or filters the locks."""
         page = self.page
         orders = {"w": "waiters", "a": "age", "p": "path"}
         if key == "escape":
@@ -144,17 +164,21 @@ class Controls:
             self.only_deadlocked = not self.only_deadlocked
 
     def _open(self, kind: str, path: str) -> None:
+        """Open a page, or close the current page if it is of the same kind."""
         if self.page.kind == kind:
             self.pages.pop()
         else:
             self.pages.append(Page(kind, path))
 
     def _ask(self, verb: Literal["revoke", "break"]) -> None:
+        """Ask the user to confirm an action on the selected holder, or set a message that says why it is impossible."""
         if verb == "revoke" and not self.can_revoke:
             self.message = "only ZooKeeper can ask a holder; x breaks the lock"
             return
         chosen = self.page.chosen
-        holders = [one for one in chosen.members if one.holds] if isinstance(chosen, LockRow) else [chosen]
+        holders = (
+            [member for member in chosen.members if member.holds] if isinstance(chosen, LockRow) else [chosen]
+        )
         if len(holders) > 1:
             self.message = f"the lock has {len(holders)} holders: open it with Enter, and choose one"
         elif not holders or not isinstance(holders[0], Member):
@@ -167,6 +191,7 @@ class Controls:
             self.pending_action = PendingAction(verb, holders[0])
 
     def _answer(self, key: str) -> None:
+        """Handle the answer to the confirmation: "y" begins the input of a reason, and "n" cancels the action."""
         if key in ("y", "Y"):
             self.input_text = ""
         elif key in ("n", "N", "q", "escape"):
@@ -174,6 +199,11 @@ class Controls:
             self.message = "nothing was done"
 
     def _type(self, key: str, typed: str) -> None:
+        """
+        Handle a key during the input of a search or, if an action is pending, of its reason.
+
+        `typed` is the input so far. A search takes effect with each key.
+        """
         if key in ("enter", "escape"):
             self.input_text = None
             if self.pending_action is None:
@@ -193,6 +223,7 @@ class Controls:
             self.page.search_text = typed
 
     def passes_filters(self, row: LockRow, deadlocked: frozenset[str] = frozenset()) -> bool:
+        """Return whether the list of locks shows a row. `deadlocked` has the paths of the locks in a deadlock."""
         text = self.pages[0].search_text
         return (
             not (self.only_held and not row.holders)
@@ -204,8 +235,8 @@ class Controls:
     def visible_rows(
         self, rows: Iterable[LockRow], deadlocked: frozenset[str] = frozenset()
     ) -> list[LockRow]:
-        found = (row for row in rows if self.passes_filters(row, deadlocked))
-        return ordered(found, self.sort_key, is_reversed=self.is_reversed)
+        matching = (row for row in rows if self.passes_filters(row, deadlocked))
+        return ordered(matching, self.sort_key, is_reversed=self.is_reversed)
 
 
 def ordered(rows: Iterable[LockRow], order: str, *, is_reversed: bool = False) -> list[LockRow]:
@@ -222,7 +253,8 @@ def ordered(rows: Iterable[LockRow], order: str, *, is_reversed: bool = False) -
     return sorted(rows, key=keys[order], reverse=is_reversed)
 
 
-def _identity(one: object) -> object:
-    if isinstance(one, LockRow):
-        return one.path, one.dialect
-    return (one.path, one.name) if isinstance(one, Member) else one
+def _identity(line: object) -> object:
+    """Return a key by which a line is recognized after a refresh, when its other fields may have changed."""
+    if isinstance(line, LockRow):
+        return line.path, line.dialect
+    return (line.path, line.name) if isinstance(line, Member) else line

@@ -19,7 +19,7 @@ if not _platform.IS_WINDOWS:
     import termios
     import tty
 
-#: The input that special keys send.
+#: The names of the special keys, by the input that they send.
 _KEYS = {
     "\x1b[A": "up", "\x1bOA": "up", "\x1b[B": "down", "\x1bOB": "down", "\x1b[5~": "pageup", "\x1b[6~": "pagedown",
     "\x1b[H": "home", "\x1bOH": "home", "\x1b[1~": "home", "\x1b[F": "end", "\x1bOF": "end", "\x1b[4~": "end",
@@ -28,21 +28,23 @@ _KEYS = {
 
 _STYLES = {"bold": "\x1b[1m", "reverse": "\x1b[7m", "warning": "\x1b[1;31m"}
 
+#: Switches to the alternate screen, hides the cursor and clears the screen.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[2J"
+#: Resets the style, shows the cursor and returns to the normal screen.
 _LEAVE = "\x1b[0m\x1b[?25h\x1b[?1049l"
 
 
-#: Other special keys, which are ignored.
+#: Matches the escape sequence of any other special key, which is ignored.
 _OTHER = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|O.)")
 
 
 def keys(text: str) -> Iterator[str]:
-    """Split input into keys, with the names that `Controls.press` uses."""
+    """Split input into keys. Yield a name such as "up" or "escape" for a special key, and otherwise the character."""
     while text:
         code = next((code for code in _KEYS if text.startswith(code)), None)
-        other = _OTHER.match(text)
-        if code is None and other is not None:
-            text = text[other.end() :]
+        unknown_key = _OTHER.match(text)
+        if code is None and unknown_key is not None:
+            text = text[unknown_key.end() :]
             continue
         yield _KEYS[code] if code else "escape" if text[0] == "\x1b" else text[0]
         text = text[len(code or text[0]) :]
@@ -58,10 +60,10 @@ class Terminal:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._keys = [sys.stdin] if sys.stdin.isatty() else []
-        self._drawn: list[ScreenLine] = []
+        self._keys = [sys.stdin] if sys.stdin.isatty() else []  # the input, if there is one to read
+        self._drawn: list[ScreenLine] = []  # the lines that are on the screen
         self._size = (0, 0)
-        self._modes: list[Any] | None = None
+        self._modes: list[Any] | None = None  # the terminal's settings to restore
         self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode
         self._mailbox = SignalWaiter([*TERMINATING_SIGNALS, signal.SIGWINCH, signal.SIGTSTP])
         #: Makes `wait` return. Safe to call from any thread.
@@ -120,7 +122,7 @@ class Terminal:
         for row, line in enumerate(lines):
             if row >= len(self._drawn) or line != self._drawn[row]:
                 style = "" if self._console.no_color else _STYLES.get(line.style, "")
-                # Erase before writing: after a full line, xterm would erase its last character.
+                # Go to the row, and erase it before writing: after a full line, xterm would erase its last character.
                 parts.append(f"\x1b[{row + 1};1H\x1b[K{style}{line.text}{chr(27) + '[0m' if style else ''}")
         self._drawn = lines
         self._write("".join(parts))
@@ -133,6 +135,7 @@ class Terminal:
             raise BrokenPipeError(*error.args) from error  # the terminal is gone
 
     def _enter(self) -> None:
+        """Make keys arrive at once and without echo, and switch to full screen."""
         if self._keys:
             self._modes = termios.tcgetattr(sys.stdin.fileno())
             tty.setcbreak(sys.stdin.fileno())
@@ -140,6 +143,7 @@ class Terminal:
         self._drawn = []
 
     def _leave(self) -> None:
+        """Restore the terminal's settings, and leave the full screen."""
         if self._modes is not None:
             with suppress(termios.error):  # the terminal is gone
                 termios.tcsetattr(sys.stdin.fileno(), termios.TCSADRAIN, self._modes)
