@@ -125,13 +125,13 @@ def slots_of(data: bytes) -> str | None:
     return SLOT_PREFIX if recipe == RECIPE or is_damaged else None
 
 
-def similar_paths(path: str, known: Collection[str]) -> list[str]:
+def similar_paths(path: str, existing_paths: Collection[str]) -> list[str]:
     """
     Return up to three existing paths that the user may have meant by `path`, ignoring case.
 
     Paths with a similar spelling come first, then paths that have the same last segment or are below `path`.
     """
-    by_lowercase = {other.lower(): other for other in sorted(known)}
+    by_lowercase = {other.lower(): other for other in sorted(existing_paths)}
     lowercase_path = path.lower()
     typos = difflib.get_close_matches(lowercase_path, by_lowercase, cutoff=_SIMILAR)
     last_segment = lowercase_path[lowercase_path.rindex("/") :]
@@ -162,9 +162,11 @@ class BaseAdmin(ABC):
     #: The kind of store if it keeps leases, such as "redis"; empty for ZooKeeper.
     lease_store_name = ""
 
-    def __init__(self, settings: CliSettings, store: object, begin: Callable[[], object] = bool) -> None:
+    def __init__(
+        self, settings: CliSettings, store: object, before_output: Callable[[], object] = bool
+    ) -> None:
         self.store = store
-        self.before_output = begin
+        self.before_output = before_output
         self.deadline: Deadline = Deadline(settings.timeout)
         self.connections: ClientConnections = ClientConnections()
         self.is_partial: bool = False
@@ -230,7 +232,7 @@ class BaseAdmin(ABC):
         """Return the paths among `locks` that have a holder or waiter."""
 
     @abstractmethod
-    def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
+    def read_records(self, paths_by_lock: Mapping[str, list[str]]) -> dict[str, bytes]:
         """
         Return the data of records, by path. Records that do not exist are left out.
 
@@ -334,9 +336,9 @@ class BaseAdmin(ABC):
             departed = self.departed_members(members)
         return departed
 
-    def require_kazoo(self, what: str) -> KazooClient:
+    def require_kazoo(self, feature: str) -> KazooClient:
         """Return the kazoo client. On another store, raise a `ConfigError` that says that `feature` needs ZooKeeper."""
-        raise needs_zookeeper_error(what)
+        raise needs_zookeeper_error(feature)
 
     def is_held_without_queue(self, holder: Member, path: str) -> bool:
         """
@@ -428,9 +430,9 @@ class BaseAdmin(ABC):
             ConfigError: these credentials may not list `path`.
         """
 
-        def checked(entries: Iterable[ViewRow]) -> Iterator[ViewRow]:
+        def checked(rows: Iterable[ViewRow]) -> Iterator[ViewRow]:
             self.check_readable(path)
-            yield from entries  # may read from the server only now
+            yield from rows  # may read from the server only now
             self.check_readable(path)
 
         view = replace(view, rows=checked(view.rows))
@@ -483,9 +485,9 @@ class ZkAdmin(BaseAdmin):
     """
 
     def __init__(
-        self, settings: CliSettings, coordinator: Coordinator, begin: Callable[[], object] = bool
+        self, settings: CliSettings, coordinator: Coordinator, before_output: Callable[[], object] = bool
     ) -> None:
-        super().__init__(settings, coordinator, begin)
+        super().__init__(settings, coordinator, before_output)
         self._counted = CountingClient(coordinator.client)
         self.client: KazooClient = coordinator.client
         self.coordinator = coordinator
@@ -644,8 +646,8 @@ class ZkAdmin(BaseAdmin):
         replies = read_each(self.client, list_children, locks)
         return {lock for lock, reply in replies if reply_if_readable(reply, self.deadline, lock)}
 
-    def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
-        paths = [path for record_paths in wanted.values() for path in record_paths]
+    def read_records(self, paths_by_lock: Mapping[str, list[str]]) -> dict[str, bytes]:
+        paths = [path for record_paths in paths_by_lock.values() for path in record_paths]
         nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
         return {path: data or b"" for path, (data, _) in nodes.items()}
 
@@ -694,7 +696,7 @@ class ZkAdmin(BaseAdmin):
             coordinator.notes.flush(self._settings.timeout)  # closing waits only briefly for the history
             return was_held
 
-    def require_kazoo(self, what: str) -> KazooClient:
+    def require_kazoo(self, feature: str) -> KazooClient:
         return self.client
 
     def is_held_without_queue(self, holder: Member, path: str) -> bool:

@@ -59,9 +59,9 @@ def with_cli_hints(text: str) -> str:
     return re.sub(f"{_PATH}|{_ARGUMENT}", lambda match: match["path"] or _as_option(match), text)
 
 
-def _unless_path(instead: str, found: re.Match[str]) -> str:
+def _unless_path(replacement: str, match: re.Match[str]) -> str:
     """Return the text to substitute for a match: a path stays as it is, and a phrase becomes `replacement`."""
-    return found["path"] or instead
+    return match["path"] or replacement
 
 
 def explain_for_cli(error: BaseException) -> str:

@@ -53,11 +53,11 @@ class LeaseAdmin(BaseAdmin):
         self,
         settings: CliSettings,
         server: LeaseServer,
-        begin: Callable[[], object] = bool,
+        before_output: Callable[[], object] = bool,
         *,
         may_create: bool = False,
     ) -> None:
-        super().__init__(settings, server, begin)
+        super().__init__(settings, server, before_output)
         if not may_create:
             server.driver.check_exists(server.client)
         self.server = server
@@ -149,12 +149,12 @@ class LeaseAdmin(BaseAdmin):
         """Return the paths among `locks` that have a waiter, or a holder that has not lost the lock."""
         return {row.path for row in self._read(locks) if any(not member.lost_since for member in row.members)}
 
-    def read_records(self, wanted: Mapping[str, list[str]]) -> dict[str, bytes]:
+    def read_records(self, paths_by_lock: Mapping[str, list[str]]) -> dict[str, bytes]:
         """Return the data of those records that exist, by path. `paths_by_lock` has the paths to read."""
         data_by_path: dict[str, bytes] = {}
-        for locks in _batches(wanted):
+        for locks in _batches(paths_by_lock):
             read = partial(
-                self.server.record_backend.read_many, wanted={lock: wanted[lock] for lock in locks}
+                self.server.record_backend.read_many, wanted={lock: paths_by_lock[lock] for lock in locks}
             )
             data_by_path |= {path: record.data for path, record in self._ask(read).items()}
         return data_by_path
@@ -216,7 +216,7 @@ class LeaseAdmin(BaseAdmin):
             stored_by_path, min(filter(None, (snapshot.now_ms for snapshot in snapshots)), default=0)
         )
 
-    def remove_places(self, found: Mapping[str, StoredRecord]) -> Iterator[tuple[str, bool]]:
+    def remove_places(self, records: Mapping[str, StoredRecord]) -> Iterator[tuple[str, bool]]:
         """
         Delete records, given by path, unless they have changed. Yield each path, and whether its record is gone.
 
@@ -226,10 +226,10 @@ class LeaseAdmin(BaseAdmin):
         def remove(connection: Any, paths: list[str]) -> list[bool]:
             remove_record = self.server.record_backend.remove
             return [
-                remove_record(connection, queue_lock_of(path), path, found[path].version) for path in paths
+                remove_record(connection, queue_lock_of(path), path, records[path].version) for path in paths
             ]
 
-        for paths in _batches(found, _REMOVED):
+        for paths in _batches(records, _REMOVED):
             self.reset_deadline()
             yield from zip(paths, self._ask(partial(remove, paths=paths)), strict=True)
 
@@ -261,11 +261,11 @@ class LeaseAdmin(BaseAdmin):
         if self._finder is not None:
             self._finder.close()
 
-    def _ask[T](self, step: Callable[[Any], T]) -> T:
+    def _ask[T](self, operation: Callable[[Any], T]) -> T:
         """
         Call `operation` with a connection, and return its result. Failed attempts are repeated until the deadline.
         """
-        return run_with_retries(self.server, step, self.deadline.remaining(), each_s=math.inf)
+        return run_with_retries(self.server, operation, self.deadline.remaining(), each_s=math.inf)
 
     def _read_all(self, root: str, is_repeated: bool = False) -> Iterator[LockRow]:
         """Yield the held locks under `root`. If the listing `is_repeated`, later calls reuse its `LockFinder`."""

@@ -26,12 +26,16 @@ _LIMIT_S = 0.5
 _SIMILAR = 0.75
 
 
-def suggest_spelling(settings: CliSettings, look: BaseAdmin, path: str) -> None:
+def suggest_spelling(settings: CliSettings, admin: BaseAdmin, path: str) -> None:
     """Name on stderr a znode that resembles the missing `path`. Scripts get no suggestion, and lose no time on it."""
-    if not isinstance(look, ZkAdmin) or settings.is_json or not (sys.stdout.isatty() and sys.stderr.isatty()):
+    if (
+        not isinstance(admin, ZkAdmin)
+        or settings.is_json
+        or not (sys.stdout.isatty() and sys.stderr.isatty())
+    ):
         return
     with suppress(ConnectionLostError):  # this is only a hint
-        suggestion = _nearest(look.client, path, look.deadline.within(_LIMIT_S))
+        suggestion = _nearest(admin.client, path, admin.deadline.within(_LIMIT_S))
         if suggestion and suggestion != path:
             click.echo(f"hint: did you mean {path_text(suggestion)}?", err=True)
 

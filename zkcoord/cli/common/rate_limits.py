@@ -49,7 +49,7 @@ def is_pause_of_a_program(record_path: str) -> bool:
     return bool(separator) and "-" in pause_id and "/" not in pause_id
 
 
-def summed_up(holders: Sequence[Member], survey: RecordsSnapshot) -> RateLimitMember | None:
+def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimitMember | None:
     """
     Return one member that replaces all `holders` of a rate limit; None if the reservation is not a rate limit.
 
@@ -80,7 +80,7 @@ def summed_up(holders: Sequence[Member], survey: RecordsSnapshot) -> RateLimitMe
         pause=max(pauses, key=_seconds_left, default=None),
     )
     try:
-        usage = usage_of(survey)
+        usage = usage_of(snapshot)
     except QueueConflictError as error:
         text = printable(str(error), _MAX_ERROR_LENGTH)
         return replace(rate_limit, label="unreadable record", note=text, error=text)

@@ -213,14 +213,14 @@ class TableLayout:
         self.details: list[str] = []
         self.cut_paths: dict[str, None] = {}
 
-    def choose_columns(self, entries: list[ViewRow], *, are_all: bool) -> None:
+    def choose_columns(self, rows: list[ViewRow], *, are_all: bool) -> None:
         """
         Choose the columns that fit with these rows. If the rows `are_all` of the table, drop the empty columns.
 
         The needed columns come first. Each other column is then added, by priority, if the table still fits.
         """
         offered = [column for column in self._columns if column.priority > ColumnPriority.WIDE]
-        cells = self._cells(offered, entries)
+        cells = self._cells(offered, rows)
         empty = {column for column in offered[1:] if set(cells[column]) == {"-"}}
         if are_all:
             offered = [column for column in offered if column not in empty]
@@ -234,9 +234,9 @@ class TableLayout:
             )
 
         main_columns = [column for column in offered if column.priority > ColumnPriority.DETAIL]
-        if any(row.short_cells for row in entries) and not fits(main_columns, _ROOMY):
+        if any(row.short_cells for row in rows) and not fits(main_columns, _ROOMY):
             self._is_short = True
-            cells = self._cells(offered, entries)
+            cells = self._cells(offered, rows)
             sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
         chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
         # If not even the needed columns fit, drop them from the right, and processes last.
@@ -249,9 +249,9 @@ class TableLayout:
                 chosen.append(column)
         self._columns = [column for column in offered if column in chosen]
 
-    def lines(self, entries: list[ViewRow]) -> list[str]:
+    def lines(self, rows: list[ViewRow]) -> list[str]:
         """Return the line of headings, and a line for each row. Columns also fit the cells of earlier calls."""
-        cells = self._cells(self._columns, entries)
+        cells = self._cells(self._columns, rows)
         with_state = _lacks_liveness(self._columns)
         for column, size in self._measure(cells, with_state).items():
             self._sizes[column] = _ColumnWidths(*map(max, size, self._sizes.get(column, size)))
@@ -271,7 +271,7 @@ class TableLayout:
                 [set_cell_size(text, width) for text in (truncate(column.heading, width), *texts)]
             )
         for index in sorted(cut_cells):
-            self._note(entries[index], cut_cells[index])
+            self._note(rows[index], cut_cells[index])
         return [(" " * _GAP).join(row) for row in zip(*padded_columns, strict=True)]
 
     def _note(self, row: ViewRow, cut_cells: dict[Column, str]) -> None:
@@ -391,14 +391,14 @@ def wrap(text: str, width: int, *, breaks_words: bool = True) -> list[str]:
     return lines
 
 
-def _chunks(entries: Iterable[ViewRow], *, is_quick: bool = False) -> Iterator[_Chunk]:
+def _chunks(rows: Iterable[ViewRow], *, is_quick: bool = False) -> Iterator[_Chunk]:
     """Group rows into chunks. With `is_quick`, the first row is a chunk of its own, so that it is not delayed."""
     chunk: list[ViewRow] = []
     # For a table, the first chunk's time runs from its first row. Otherwise, on a slow connection, that row alone would
     # decide the columns.
     began = -math.inf if is_quick else None
     try:
-        for row in entries:
+        for row in rows:
             chunk.append(row)
             began = clock.now() if began is None else began
             if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:

@@ -13,7 +13,10 @@ _SHARED = {
 
 
 def write_options(
-    command: click.Command, context: click.Context, formatter: click.HelpFormatter, own: Mapping[str, str]
+    command: click.Command,
+    context: click.Context,
+    formatter: click.HelpFormatter,
+    own_sections: Mapping[str, str],
 ) -> None:
     """
     Write a command's options to its help, in sections.
@@ -34,7 +37,7 @@ def write_options(
             for title, flags in sections.items()
         }
 
-    first = take(own)
+    first = take(own_sections)
     last = take(_SHARED)
     for title, rows in {**first, "Options": [*records.values()], **last}.items():
         if rows:

@@ -52,16 +52,16 @@ def shard_paths(path: str, shards: int) -> list[str]:
     return [shard_path(path, number) for number in range(shards)]
 
 
-def read_shard_ownerships(look: BaseAdmin, paths: Iterable[str]) -> list[ShardOwnership]:
+def read_shard_ownerships(admin: BaseAdmin, paths: Iterable[str]) -> list[ShardOwnership]:
     """Return the state of each path that is a partitioner, sorted by path. Other paths are skipped."""
     counts: dict[str, int] = {}
     with suppress(ConfigError):  # a user of plain locks may have no access to records
-        for path, data in look.read_records({job_lock_path(path): [path] for path in paths}).items():
+        for path, data in admin.read_records({job_lock_path(path): [path] for path in paths}).items():
             count = (json_object(data) or {}).get("shards")
             if recipe_of(data) == "partitioner" and isinstance(count, int) and 0 < count <= MAX_SHARDS:
                 counts[path] = count
     shards = {path: shard_paths(path, counts[path]) for path in sorted(counts)}
-    owned = look.locks_in_use([*lock_paths for lock_paths in shards.values()])
+    owned = admin.locks_in_use([*lock_paths for lock_paths in shards.values()])
     return [
         ShardOwnership(path, len(lock_paths), tuple(shard for shard in lock_paths if shard not in owned))
         for path, lock_paths in shards.items()
