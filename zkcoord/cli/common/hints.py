@@ -92,4 +92,5 @@ def _in_lines(error: BaseException) -> str:
 def _as_option(argument: re.Match[str]) -> str:
     """Return the option for a match of `_ARGUMENT`, followed by a space if the message gives it a value."""
     has_value = argument["next"] not in ",;:.)"
-    return f"--{argument['name'].replace('_', '-')}{' ' * has_value}"
+    option = f"--{argument['name'].replace('_', '-')}"
+    return f"{option} " if has_value else option

@@ -135,7 +135,7 @@ def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
     """Print the headings and the rows as tab-separated lines, and return the number of rows. No rows, no headings."""
     count = 0
     for chunk in chunks:
-        rows = [view.plain_fields(entry) for entry in chunk.entries]
+        rows = [view.plain_fields(row) for row in chunk.entries]
         unmasked_stdout().writelines(
             "\t".join(row) + "\n" for row in (rows if count else [view.plain_headings, *rows])
         )
@@ -366,7 +366,7 @@ def truncate(text: str, width: int, *, keeps_end: bool = False) -> str:
     if cell_len(text) <= width:
         return text
     if not keeps_end:
-        return set_cell_size(text, max(0, width - 1)) + "…" * (width > 0)
+        return set_cell_size(text, max(0, width - 1)) + ("…" if width > 0 else "")
     text = text[max(0, len(text) - max(0, width - 1)) :]  # most characters are at least one column wide
     while cell_len(text) > width - 1 > 0:
         text = text[1:]

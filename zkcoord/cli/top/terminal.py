@@ -28,6 +28,10 @@ _KEYS = {
 
 _STYLES = {"bold": "\x1b[1m", "reverse": "\x1b[7m", "warning": "\x1b[1;31m"}
 
+#: Clears the screen.
+_CLEAR = "\x1b[2J"
+#: Ends a style.
+_RESET = "\x1b[0m"
 #: Switches to the alternate screen, hides the cursor and clears the screen.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[2J"
 #: Resets the style, shows the cursor and returns to the normal screen.
@@ -46,8 +50,12 @@ def keys(text: str) -> Iterator[str]:
         if code is None and unknown_key is not None:
             text = text[unknown_key.end() :]
             continue
-        yield _KEYS[code] if code else "escape" if text[0] == "\x1b" else text[0]
-        text = text[len(code or text[0]) :]
+        if code:
+            yield _KEYS[code]
+            text = text[len(code) :]
+        else:
+            yield "escape" if text[0] == "\x1b" else text[0]
+            text = text[1:]
 
 
 class Terminal:
@@ -115,7 +123,7 @@ class Terminal:
         """Show these lines; only those that differ from the last call are written."""
         size = self.size()
         if size != self._size:
-            self._write("\x1b[2J")
+            self._write(_CLEAR)
             self._drawn = []
             self._size = size
         parts = []
@@ -123,7 +131,7 @@ class Terminal:
             if row >= len(self._drawn) or line != self._drawn[row]:
                 style = "" if self._console.no_color else _STYLES.get(line.style, "")
                 # Go to the row, and erase it before writing: after a full line, xterm would erase its last character.
-                parts.append(f"\x1b[{row + 1};1H\x1b[K{style}{line.text}{chr(27) + '[0m' if style else ''}")
+                parts.append(f"\x1b[{row + 1};1H\x1b[K{style}{line.text}{_RESET if style else ''}")
         self._drawn = lines
         self._write("".join(parts))
 
