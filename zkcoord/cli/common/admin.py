@@ -11,7 +11,7 @@ for the others, which keep each lock for a *lease* that its holder renews.
   wait for a place in the queue of an ordinary lock.
 - A *partitioner* shares out parts of some work among processes.
 - A *note* is a text that a holder publishes for operators.
-- The *history* is ZooKeeper's list of locks that were broken, revoked or lost.
+- The *history* is a list, kept only on ZooKeeper, of the locks that were broken, revoked or lost.
 
 A command reads the locks below a path, the *root*, in one of two ways. `locks` and `queues` yield them as they are
 read. `refresh` keeps them for `rows` and `wait_graph`, and can be repeated.

@@ -58,7 +58,7 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
     records = [member for member in holders if is_rate_record(_record_path(member))]
     old_starts = [member for member in holders if starter_of(member.label)]
     program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
-    # Only a rate limit writes any of these three kinds of record.
+    # Any of these three kinds of record marks the reservation as a rate limit.
     evidence = records or old_starts or program_pauses
     if not evidence:
         return None
