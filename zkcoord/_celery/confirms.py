@@ -1,9 +1,10 @@
 """
-Whether an app learns that its broker has a task. No I/O.
+Checks whether a Celery app learns that its broker has received a task. No I/O.
 
-Other requests rely on a task's place as soon as its send returns. By default, Celery does not wait for an AMQP broker
-to confirm a message, so the send of a refused or lost one returns too. Celery's ``confirm_publish`` cures that for
-every way to send. It slows all tasks of the app, so the program has to choose it.
+As soon as the send of a unique task returns, other calls with the same key rely on that task, and queue nothing. By
+default, Celery does not wait for an AMQP broker to confirm a message, so the send of a refused or lost message returns
+too. Celery's ``confirm_publish`` cures that for every way to send. It slows all tasks of the app, so the program has to
+choose it.
 """
 
 from typing import Any

@@ -1,8 +1,11 @@
 """
-The kind of a call: where and when its task runs. A task cannot stand in for a call of another kind. No I/O.
+The *kind* of a call of a unique Celery task: where and when the task runs. No I/O.
+
+A call is a duplicate only if a task of a matching kind is queued. `call` is the options of `apply_async`. A task's
+*place* is its entry in the store, which shows that it is queued or running.
 
 A kind is stored, as a field of a place and as a part of a path: ``now``, or ``queue=north,expires=64,countdown=128``.
-The time comes last, since ZooKeeper's locks would take a path that ends in ``lock-0123456789`` for a member.
+The time comes last, since ZooKeeper's locks would take a path that ends in ``lock-0123456789`` for a waiter's znode.
 """
 
 from collections.abc import Mapping
@@ -12,14 +15,15 @@ from urllib.parse import quote
 
 from zkcoord._celery.options import as_datetime, seconds_from_now, seconds_until_due
 
-#: The kinds of a plain call, and of a task that has run before.
+#: The kind of a call without a delay or other options.
 NOW = "now"
+#: The kind of a task that has run before.
 RETRY = "retry"
 
-#: The options of `apply_async` that must be equal.
+#: The options of `apply_async` that must be equal in two calls of one kind.
 ROUTE_OPTIONS = "queue", "exchange", "routing_key", "route_name", "priority"
 
-#: Countdowns up to so many seconds are one kind.
+#: All countdowns up to this number of seconds are one kind.
 _SOON_S = 64
 
 
@@ -46,23 +50,30 @@ def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
 
 
 def can_replace(held: str | None, wanted: str) -> bool:
-    """A retry serves each call that has no fixed time. So does a place without a kind: a run's, or one of 2.2.0."""
+    """
+    Return whether the task that has a place of the kind `held` makes a call of the kind `wanted` needless.
+
+    The kinds must be equal, except that a retry serves each call that has no fixed time. So does a place without a kind
+    (None), which belongs to a running task, or was written by version 2.2.0.
+    """
     return "eta=" not in wanted if held in (None, RETRY) else held == wanted
 
 
 def _when(call: Mapping[str, Any]) -> str:
+    """Return the last part of a call's kind, which says when its task is due."""
     if not (due_s := seconds_until_due(call)):
         return NOW
     if call.get("countdown"):
         return f"countdown={_rough(max(due_s, _SOON_S))}"
-    return f"eta={as_datetime(call['eta']).timestamp() // 60:.0f}"  # by the minute, since it may be now plus a delay
+    # Round to the minute, since an ``eta`` may be the current time plus a delay.
+    return f"eta={as_datetime(call['eta']).timestamp() // 60:.0f}"
 
 
 def _rough(seconds: float) -> int:
-    """Return the next power of two, so that jitter makes few kinds."""
+    """Round up to a power of two, so that random jitter makes few kinds."""
     return 1 << ceil(log2(seconds))
 
 
 def _text(value: object) -> str:
-    """A queue or an exchange may be given as kombu's object."""
+    """Return an option's value as text for a path. For a queue or an exchange that is kombu's object, use its name."""
     return quote(str(value if isinstance(value, str | int) else getattr(value, "name", value)), safe="")

@@ -1,9 +1,13 @@
 """
-With "end", a run keeps its place only while its process renews it. So the place of a killed worker ends soon.
+Renews the place of a unique Celery task while it runs, for ``unique_until="end"``.
+
+A *place* is the entry in the store that shows that a task is queued or running, and it expires after its *ttl*. The
+sender gives it a long ttl. A run shortens that, and keeps the place only while its process renews it. So the place of a
+killed worker expires soon.
 
 Each run has its own thread for that, so that no renewal waits for another. A renewal can be slow: the store may be
-distant, one of its nodes may be dead, and a busy gevent worker needs a turn of its loop for each reply. The thread
-starts with the run, since a later start would need such a turn too.
+distant, one of its nodes may be dead, and a busy gevent worker needs a round of its event loop for each reply. The
+thread starts with the run, since a later start would need such a round too.
 """
 
 from contextlib import suppress
@@ -19,22 +23,24 @@ from zkcoord.recipes._reservation.records import ReservationRecords
 
 log = get_logger("celery")
 
-#: The ttl that marks the place of a run. Stored.
+#: The ttl that marks a place as that of a running task. This value is stored.
 RUN_TTL_MS = 30_125
 
-#: How long such a place surely lasts, and the seconds between its renewals.
+#: Seconds for which such a place surely lasts after a renewal has begun.
 _SURE_S = 30.0
+#: Seconds between renewals.
 _RENEW_S = 10.0
 
 
 class PlaceRenewal:
-    """Keeps `place` from `begin` until `end`, for `ttl_s` at most."""
+    """Renews `place` from `begin` until `end`, for `ttl_s` at most."""
 
     def __init__(self, place: TaskPlace, ttl_s: float) -> None:
         self.place = place
         self._due_at = clock.now() + _RENEW_S
         self._until = Deadline(ttl_s)
-        self._sure: Deadline | None = None  # until the first write, the place is the sender's
+        # Until when the place surely lasts. None before the first renewal, while the place is still the sender's.
+        self._sure: Deadline | None = None
         self._ended = threads.OneShotEvent()
 
     def begin(self) -> None:
@@ -44,7 +50,7 @@ class PlaceRenewal:
         If no thread can start, this raises, and the run keeps the sender's long place. Celery logs the error, and runs
         the task.
         """
-        with suppress(ZkCoordError):  # the first write logs it
+        with suppress(ZkCoordError):  # the first renewal logs the error
             import_store(None)
         threads.spawn(signals.run_restarting, self._renew_until_end)
         with self.place.logging_errors("unique.not_renewed"):
@@ -62,28 +68,36 @@ class PlaceRenewal:
                 self._renew(_RENEW_S)
 
     def _renew(self, timeout_s: float) -> None:
-        """Take the place only if it may have run out. Otherwise an operator has freed it, or a retry has it."""
+        """
+        Renew the place once. Stop the renewals if the run has no place, or if its time limit `ttl_s` is nearly used up.
+
+        If the place is missing, acquire it again only if it may have expired. Otherwise an operator has released it, or
+        a retry of the task has it now.
+        """
         place = self.place
-        sure = Deadline(_SURE_S)
+        valid_until = Deadline(_SURE_S)
         if not (ttl_s := self._until.within(RUN_TTL_MS / 1000).limit_s):
             return self.end()
-        mark = RUN_TTL_MS if self._sure else None
+        expected_ttl_ms = RUN_TTL_MS if self._sure else None
         has_place = (
-            ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=mark) is not None
+            ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=expected_ttl_ms)
+            is not None
         )
         if not has_place and not self._ended.is_set():
             has_place = (self._sure is None or self._sure.is_over) and self._take(ttl_s)
             if not has_place:
                 log.warning("unique.runs_without_place", path=place.path, task_id=place.id)
-        self._sure = sure
+        self._sure = valid_until
         if not has_place or ttl_s < RUN_TTL_MS / 1000:
             self.end()
 
     def _take(self, ttl_s: float) -> bool:
+        """Try to acquire the missing place for `ttl_s`, without waiting. Return whether that has succeeded."""
         place = self.place
         if self._sure:
             log.warning("unique.renewed_late", path=place.path, task_id=place.id)
-        is_taken = Reservation(place.path).try_acquire(place.id, ttl=ttl_s) is not None
-        if is_taken and self._ended.is_set():  # its own release may have come too early
+        is_acquired = Reservation(place.path).try_acquire(place.id, ttl=ttl_s) is not None
+        # If the run has ended meanwhile, its own release may have come before this acquire.
+        if is_acquired and self._ended.is_set():
             place.release_by(Deadline(place.timeout_s))
-        return is_taken
+        return is_acquired

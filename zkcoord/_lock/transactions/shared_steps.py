@@ -1,4 +1,12 @@
-"""The beginning and the commit of a transaction, alike for `hold_until_commit` and `hold_until_commit_async`."""
+"""
+The checks at the beginning and at the commit of a transaction, for `hold_until_commit` and `hold_until_commit_async`.
+
+Both run a transaction under a *grant*, which is an acquired lock. To *fence* the transaction is to lock the row of a
+`SqlLock` in it. No other client then gets the lock before the transaction ends, even if its *lease*, the time for which
+it lasts without a renewal, expires.
+
+`connection` is what the user has passed. `session` is the SQLAlchemy session behind it, or None.
+"""
 
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
@@ -17,14 +25,16 @@ from zkcoord.errors import ConfigError
 
 def prepare_transaction(grant: TransactionGrant, connection: object, session: Any) -> None:
     """
-    Check a transaction that has just begun. `session` is the SQLAlchemy session behind `connection`, or None.
+    Check a transaction that has just begun. Raise `ConfigError` if it commits each statement, or reads old rows.
 
-    SQLite is fenced now: it rejects a write if another client has written since the transaction's first read.
+    On SQLite, it is fenced now: SQLite rejects a write if another client has written since the transaction's first
+    read.
     """
     check_not_autocommit(connection)
     if session is not None:
-        for one in own_connections(session):
-            check_snapshot(one, grant._hold.granted_at)  # it may have taken over an older transaction
+        for session_connection in own_connections(session):
+            # The session may have taken over an older transaction.
+            check_snapshot(session_connection, grant._hold.granted_at)
         if default_bind(session) is None:
             return
     if grant._has_fence and is_on_sqlite(connection):
@@ -34,9 +44,10 @@ def prepare_transaction(grant: TransactionGrant, connection: object, session: An
 
 def fence_default_connection(grant: TransactionGrant, connection: object, session: Any) -> object:
     """
-    Fence a connection, or a session's default one. Return the session's connection if that has worked.
+    Before the commit: check the grant, and fence the connection, or a session's connection to its default database.
 
-    This comes before the flush, which may take long: the database then keeps the lock, even after its lease.
+    Return that connection of the session if it was fenced; otherwise None. This comes before the flush, which may take
+    long: the database then keeps the lock, even after its lease.
     """
     is_core = hasattr(connection, "exec_driver_sql")
     check_held([grant], connection if is_core else session)
@@ -45,20 +56,25 @@ def fence_default_connection(grant: TransactionGrant, connection: object, sessio
         fence(grant, connection)
     elif grant._has_fence and default_bind(session) is not None:
         default = session.connection()
-        # `checking_commit` decides about a refusal. A test's outer transaction would keep the lock's row for good.
+        # If the fence is refused, `checking_commit` decides. Only a transaction of the session's own is fenced: a
+        # test's outer transaction would keep the lock's row for good.
         with suppress(ConfigError):
             return default if default in own_connections(session) and fence(grant, default) else None
     return None
 
 
 def checking_commit(grant: TransactionGrant, session: Any, fenced: object) -> AbstractContextManager[None]:
-    """Have a session's commit flush, check the grant, and fence all connections but `fenced`."""
+    """
+    Return a context manager in which a session's commit first flushes, checks the grant, and fences.
+
+    `fenced` is a connection that has its fence already, or None. Without a session, the context manager does nothing.
+    """
     is_checked = False
 
     def check(_: object) -> None:
         nonlocal is_checked
-        # An overridden `commit` may go on in a second transaction. An error there would say that nothing was committed.
-        # In a listener's own savepoint, it might undo only that part.
+        # Check only once: an overridden `commit` may continue in a second transaction, where an error would wrongly say
+        # that nothing was committed. Skip a listener's own savepoint, where an error might undo only that part.
         if not (is_checked or session.in_nested_transaction()):
             check_commit(session, lambda: [] if grant.is_released else [grant], fences=True, fenced=fenced)
             is_checked = True

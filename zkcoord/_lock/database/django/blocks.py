@@ -1,9 +1,13 @@
 """
-The ``atomic`` blocks of Django, which is never imported here, and their end.
+Finds the open ``atomic`` blocks of Django, and acts when their transaction ends. Django is never imported here.
 
 Django has no hook before a commit or after a rollback, and drops the ``on_commit`` callbacks of a savepoint that is
-rolled back. So `CommitHook` wraps the public methods by which ``atomic`` ends a transaction, on that one connection,
-until then.
+rolled back. So `CommitHook` wraps the public methods by which ``atomic`` ends a transaction. It does so on that one
+connection, and only until that end.
+
+Three things wait for the end: the *grants* (acquired locks) that were given to `hold_until_commit`; ordinary locks that
+the transaction *keeps*, since it has written under them; and the releases of *places*, each of which is one name's hold
+on a reservation.
 """
 
 import os
@@ -22,20 +26,28 @@ from zkcoord._lock.database.transaction_grant import TransactionGrant
 from zkcoord._runtime import signals
 from zkcoord._runtime.user_code import open_connections
 
-#: Where a connection keeps the `CommitHook` of its transaction.
+#: The attribute in which a connection has the `CommitHook` of its transaction.
 COMMIT_HOOK_ATTRIBUTE = "zkcoord_ending"
 
-#: What gives back places of reservations, by `Place.key`. Those of one end share a list, in which they note outages.
+#: The functions that release places at the end of a transaction, by the key of the place. All of one transaction get
+#: the same list as their argument, in which they record outages of the store.
 type PlaceReleases = dict[tuple[str, str, int], Callable[[list[object]], None]]
 
 
 class LockKeeper(Protocol):
-    """Keeps the plain locks of a transaction; see `keeping`."""
+    """Keeps the ordinary locks under which a transaction has written. `keeping.AtomicBlock` implements it."""
 
-    def before_commit(self) -> None: ...
-    def explain_error(self, error: BaseException) -> None: ...
-    def end(self) -> None: ...
-    def end_without_waiting(self) -> None: ...
+    def before_commit(self) -> None:
+        """Raise `GrantLostError` if the transaction must not commit."""
+
+    def explain_error(self, error: BaseException) -> None:
+        """Add a note to an error of the commit, if a kept lock may have caused it."""
+
+    def end(self) -> None:
+        """Release the kept locks, and wait for the store."""
+
+    def end_without_waiting(self) -> None:
+        """Leave the release of the kept locks to the background thread."""
 
 
 def is_in_user_atomic_block(connection: Any) -> bool:
@@ -51,27 +63,48 @@ def open_blocks() -> list[Any]:
     Do not cache them: Django shows each thread, task and greenlet its own.
     """
     return [
-        one for one in open_connections() if is_in_user_atomic_block(one) and not one.closed_in_transaction
+        connection
+        for connection in open_connections()
+        if is_in_user_atomic_block(connection) and not connection.closed_in_transaction
     ]
 
 
 def hookable_atomic_blocks() -> list[Any]:
-    """As `open_blocks`, but only those whose end `CommitHook` can see."""
-    return [one for one in open_blocks() if not count_testcase_blocks(one) or outermost_user_savepoint(one)]
+    """
+    Return the caller's connections that are inside a block of the program whose end `CommitHook` can see.
+
+    In a ``TestCase``, that requires a savepoint.
+    """
+    return [
+        connection
+        for connection in open_blocks()
+        if not count_testcase_blocks(connection) or outermost_user_savepoint(connection)
+    ]
 
 
 def atomic_blocks_around_work() -> list[Any]:
-    """As `open_blocks`, but only those whose rollback would undo a job or work item."""
-    return [one for one in open_blocks() if not (count_testcase_blocks(one) and is_eager_task())]
+    """
+    Return the caller's connections that are inside a block whose rollback would undo a job or work item.
+
+    In a ``TestCase``, the blocks around an eager task of Celery do not count.
+    """
+    return [
+        connection
+        for connection in open_blocks()
+        if not (count_testcase_blocks(connection) and is_eager_task())
+    ]
 
 
 def pending_place_releases(*, is_to_add: bool) -> list[PlaceReleases]:
-    """Return the `CommitHook.place_releases` of the caller's blocks. Unless it `is_to_add` one, no block gets an
-    `CommitHook`."""
+    """
+    Return the `CommitHook.place_releases` of each of the caller's open transactions.
+
+    Set `is_to_add` if a release will be added. Otherwise, a transaction that has no `CommitHook` yet is left out.
+    """
     return [
-        CommitHook.of(one).place_releases
-        for one in hookable_atomic_blocks()
-        if is_to_add or COMMIT_HOOK_ATTRIBUTE in vars(one)
+        CommitHook.of(connection).place_releases
+        for connection in hookable_atomic_blocks()
+        if is_to_add or COMMIT_HOOK_ATTRIBUTE in vars(connection)
     ]
 
 
@@ -84,14 +117,15 @@ def names_sqlite_file(settings: dict[str, Any], file: str) -> bool:
 
 class CommitHook:
     """
-    Checks the grants of a transaction before its commit, and releases them at its end.
+    Checks the grants of one transaction before its commit, and releases them at its end.
 
-    A ``TestCase`` never commits. There, the program's outermost savepoint stands for the transaction.
+    A ``TestCase`` never commits. There, the program's outermost savepoint replaces the transaction. So the wrappers
+    below get `savepoint`, which has the id when they wrap a method for savepoints, and is otherwise empty.
 
     Attributes:
-        paths: those of the grants.
-        block: what keeps the plain locks of the transaction.
-        releases: called after the end.
+        paths: the paths of the grants that were passed to `keep`.
+        lock_keeper: keeps the ordinary locks of the transaction; None until such a lock is used in it.
+        place_releases: the functions to call after the end.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -100,39 +134,45 @@ class CommitHook:
         self.place_releases: PlaceReleases = {}
         self._grants: list[TransactionGrant] = []
         self._connection = connection
-        self._savepoint: str | None = None
+        self._savepoint: str | None = None  # in a ``TestCase``: the savepoint that replaces the transaction
         wrappers: dict[str, Callable[..., None]] = {"close": self._close}
         if count_testcase_blocks(connection):
             self._savepoint = outermost_user_savepoint(connection)
             wrappers |= {"savepoint_commit": self._commit, "savepoint_rollback": self._roll_back}
         else:
             wrappers |= {"commit": self._commit, "rollback": self._roll_back}
-        #: What the connection had in place of our attributes, such as a test's mock; None for the method of its class.
+        #: What the connection had in each attribute that we replace, such as a test's mock. None = it had no attribute
+        #: of its own, as for a method of its class.
         self._before: dict[str, object] = {COMMIT_HOOK_ATTRIBUTE: None}
         self.wrap(wrappers)
         vars(connection)[COMMIT_HOOK_ATTRIBUTE] = self
 
     @classmethod
     def of(cls, connection: Any) -> CommitHook:
-        """Return that of a connection's open transaction."""
+        """Return the hook of a connection's open transaction, and install one if there is none."""
         return vars(connection).get(COMMIT_HOOK_ATTRIBUTE) or cls(connection)
 
     def wrap(self, wrappers: dict[str, Callable[..., Any]]) -> None:
-        """Replace methods of the connection until the end. A wrapper's first argument is the method."""
+        """Replace methods of the connection until the transaction ends. Each wrapper gets the original method first."""
         connection = self._connection
-        own = {name: partial(wrapper, getattr(connection, name)) for name, wrapper in wrappers.items()}
-        self._before |= {name: vars(connection).get(name) for name in own}
-        vars(connection).update(own)
+        replacements = {
+            name: partial(wrapper, getattr(connection, name)) for name, wrapper in wrappers.items()
+        }
+        self._before |= {name: vars(connection).get(name) for name in replacements}
+        vars(connection).update(replacements)
 
     def keep(self, grant: TransactionGrant) -> None:
+        """Check and fence this grant before the commit, and release it when the transaction ends."""
         self._grants.append(grant)
         self.paths.add(grant.path)
 
     def _is_end(self, savepoint: tuple[str, ...]) -> bool:
-        # Inside a block, Django refuses `commit` and `rollback`, and the transaction goes on.
+        """Return whether a commit or rollback with these arguments ends the transaction."""
+        # Inside a block, Django refuses `commit` and `rollback`, and the transaction continues.
         return savepoint[0] == self._savepoint if savepoint else not self._connection.in_atomic_block
 
     def _commit(self, commit: Callable[..., None], *savepoint: str) -> None:
+        """Check the locks, commit, and release them. If a lock is lost or the commit fails, roll back and raise."""
         if not self._is_end(savepoint):
             return commit(*savepoint)
         try:
@@ -141,6 +181,7 @@ class CommitHook:
             if self.lock_keeper is not None:
                 self.lock_keeper.before_commit()
             if not savepoint:
+                # Lock the row of each `SqlLock` in this database, so that it cannot be lost during the commit.
                 fence_all(self._grants, self._connection)
             commit(*savepoint)
         except BaseException as error:
@@ -152,7 +193,11 @@ class CommitHook:
             self._end()
 
     def _abort(self, error: BaseException) -> None:
-        """Roll back. Django does so only after a database's error, and then turns autocommit on, which may commit."""
+        """
+        Roll back after `error` has stopped the commit. If that fails too, close the connection.
+
+        Django itself rolls back only after an error of the database. It then turns autocommit on, which may commit.
+        """
         connection = self._connection
         try:
             if self._savepoint:
@@ -165,6 +210,7 @@ class CommitHook:
             connection.close()
 
     def _roll_back(self, roll_back: Callable[..., None], *savepoint: str) -> None:
+        """Roll back, and release the locks if that ends the transaction."""
         is_end = self._is_end(savepoint)
         try:
             roll_back(*savepoint)
@@ -173,6 +219,7 @@ class CommitHook:
                 self._end()
 
     def _close(self, close: Callable[[], None]) -> None:
+        """Close the connection, which ends the transaction, and release the locks."""
         self._connection.validate_thread_sharing()
         try:
             close()
@@ -183,11 +230,11 @@ class CommitHook:
         """Restore the connection's methods, and release the grants and places. Safe to call twice."""
         attributes = vars(self._connection)
         while self._before:
-            name, before = self._before.popitem()
-            if before is None:
+            name, original = self._before.popitem()
+            if original is None:
                 attributes.pop(name, None)
             else:
-                attributes[name] = before
+                attributes[name] = original
         try:
             if self.lock_keeper is not None:
                 self.lock_keeper.end()
@@ -198,7 +245,7 @@ class CommitHook:
                 self.lock_keeper.end_without_waiting()
             for grant in self._grants:
                 grant._release_without_waiting()
-            with ExitStack() as stack:  # each runs, even if another raises
+            with ExitStack() as stack:  # each release runs, even if another raises
                 outages: list[object] = []
                 while self.place_releases:
                     stack.callback(self.place_releases.popitem()[1], outages)

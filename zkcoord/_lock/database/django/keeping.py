@@ -1,8 +1,12 @@
 """
-Lets an open ``atomic`` block of Django keep the locks under which it has written; see `kept`.
+Lets an open ``atomic`` block of Django keep the locks under which it has written, until the transaction ends.
 
-A coroutine is inside the blocks of the thread that waits for it in ``async_to_sync``. Nothing here waits for that
-thread, which may be busy with another task's work, and that with a wait for this very lock.
+Otherwise the next holder would read the rows from before the commit. Each grant (the object that an acquire returns)
+calls `on_acquire` and `before_release`. They compare the number of writes that each open block has made at the two
+moments. If it has grown, the block keeps the lock.
+
+A coroutine counts as inside the blocks of the thread that waits for it in ``async_to_sync``. Nothing here waits for
+that thread: it may be busy with another task's work, which in turn may wait for this very lock.
 """
 
 import sys
@@ -27,8 +31,12 @@ from zkcoord.errors import ConfigError
 
 
 class AtomicBlock(KeepingTransaction):
-    """An outermost ``atomic`` block, from the first lock that is used in it. Other threads may call
-    `before_release`."""
+    """
+    An outermost ``atomic`` block, which counts its writes and keeps locks.
+
+    This object is created when the first lock is used in the block. From then on, it sees the connection's statements.
+    Other threads may call `keep`.
+    """
 
     still_held_message = "{} stays held until the end of the atomic block that has written under it"
     deadlock_hint = (
@@ -47,25 +55,30 @@ class AtomicBlock(KeepingTransaction):
         super().__init__()
         self.connection = connection
         self.thread = current_thread()
-        self._writes = 0
-        self._stale: list[TransactionGrant] = []  # the grants that are younger than its snapshot
-        self._running = 0  # statements
+        self._writes = 0  # how many statements may have written
+        # The grants that were acquired after MySQL took the transaction's snapshot. Writes under them are refused.
+        self._stale: list[TransactionGrant] = []
+        self._running = 0  # how many statements are running in `_execute`
+        # Whether PostgreSQL has not begun the transaction yet, as far as this object has seen.
         self._is_idle = connection.vendor == "postgresql" and not has_open_transaction(connection.connection)
         self._limit = waits.RowLockTimeout(connection.vendor)
         ending.lock_keeper = self
-        connection.execute_wrappers.insert(0, self._execute)  # Django removes the program's from the end
+        # Insert at the front, since Django removes the program's own wrappers from the end.
+        connection.execute_wrappers.insert(0, self._execute)
         ending.wrap({"validate_no_broken_transaction": self._validate})
         if connection.vendor == "postgresql":
             ending.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
 
     @classmethod
     def of(cls, connection: Any) -> AtomicBlock:
-        ending = CommitHook.of(connection)
-        return cast("AtomicBlock | None", ending.lock_keeper) or cls(connection, ending)
+        """Return the object for the connection's open transaction, and create it if there is none."""
+        hook = CommitHook.of(connection)
+        return cast("AtomicBlock | None", hook.lock_keeper) or cls(connection, hook)
 
     # --- the program's statements
 
-    def _execute(self, execute: Callable[..., Any], sql: Any, *more: Any) -> Any:
+    def _execute(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Run a statement, as one of Django's ``execute_wrappers``: count a write, and limit the waits for rows."""
         verb = verb_of(sql)
         self._is_idle = False
         if may_write(verb, sql):
@@ -74,7 +87,7 @@ class AtomicBlock(KeepingTransaction):
             self._running += 1
             if verb not in SAVEPOINT_VERBS:
                 self._limit_waits()
-            result = execute(sql, *more)
+            result = execute(sql, *arguments)
         except Exception as error:
             self.explain_error(error)
             raise
@@ -82,29 +95,38 @@ class AtomicBlock(KeepingTransaction):
             self._running -= 1
         if verb == "rollback":
             self._limit.on_savepoint_rollback()
+            # A savepoint is identified by the SQL that rolls it back, as in `keep`.
             self.on_savepoint_rollback(sql)
         return result
 
     def _validate(self, validate: Callable[[], None]) -> None:
-        """Each cursor of Django calls this, however old it is: within `_execute`, and before ``callproc``."""
+        """
+        Wrap ``validate_no_broken_transaction``, in order to count a ``callproc`` as a write.
+
+        Each cursor of Django calls that method, however old the cursor is: within `_execute`, and before ``callproc``.
+        """
         validate()
         if not self._running:
             self._note_write()
             self._limit_waits()
 
-    def _make_cursor(self, make: Callable[[Any], Any], of_driver: Any) -> Any:
-        cursor = make(of_driver)
+    def _make_cursor(self, make: Callable[[Any], Any], driver_cursor: Any) -> Any:
+        """Make Django's cursor, and let its methods for ``COPY`` count as writes. They bypass `_execute`."""
+        cursor = make(driver_cursor)
         for name in COPY_METHODS:
-            if hasattr(of_driver, name) and getattr(cursor, "db", None) is self.connection:  # and no mock
+            # The second test leaves out mocks.
+            if hasattr(driver_cursor, name) and getattr(cursor, "db", None) is self.connection:
                 setattr(cursor, name, partial(self._write, getattr(cursor, name)))
         return cursor
 
     def _write(self, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Call a method of a cursor, and count the call as a write."""
         self._note_write()
         self._limit_waits()
         return method(*arguments, **keywords)
 
     def _note_write(self) -> None:
+        """Count a write. Raise `ConfigError` instead if a lock that is newer than MySQL's snapshot is still held."""
         if self._stale:
             self._stale = [grant for grant in self._stale if grant._hold_ref and grant._may_be_kept]
         if self._stale:
@@ -112,14 +134,22 @@ class AtomicBlock(KeepingTransaction):
         self._writes += 1
 
     def count_writes(self) -> int:
-        """Return how many statements may have written. One has if PostgreSQL's transaction has begun unseen."""
+        """
+        Return how many statements may have written.
+
+        If PostgreSQL's transaction has begun with a statement that this object has not seen, that counts as a write.
+        """
         if self._is_idle and has_open_transaction(self.connection.connection):
             self._is_idle = False
             self._writes += 1
         return self._writes
 
     def note_snapshot(self, grant: TransactionGrant) -> None:
-        """Refuse writes under a new lock if MySQL would let them overwrite newer rows. PostgreSQL would not."""
+        """
+        At an acquire: if the transaction already has a snapshot on MySQL, refuse later writes under this grant.
+
+        MySQL would let them overwrite rows that are newer than the snapshot. PostgreSQL would not.
+        """
         connection = self.connection
         if connection.vendor == "mysql" and getattr(connection, "isolation_level", None) != "read committed":
             if count_testcase_blocks(connection):
@@ -129,6 +159,7 @@ class AtomicBlock(KeepingTransaction):
                     self._stale.append(grant)
 
     def _limit_waits(self) -> None:
+        """Set the database's timeout for rows, if the block keeps a lock of which the program has no grant."""
         connection = self.connection
         if (
             self._limit.needs_set
@@ -139,17 +170,20 @@ class AtomicBlock(KeepingTransaction):
                 self._limit.set(cursor)
 
     def _restore_waits(self) -> None:
+        """Undo `_limit_waits` on MySQL, where the setting outlasts the transaction."""
         if self._limit.needs_restore and not self.connection.closed_in_transaction:
             # An error must not hide how the transaction has ended.
             with signals.ignoring_errors(), closing(self.connection.connection.cursor()) as cursor:
                 self._limit.restore(cursor)
 
     def explain_error(self, error: BaseException) -> None:
+        """If `error` is a timeout on a row that a kept lock may have caused, add a note that says so."""
         waits.explain_wait(error, self)
 
     # --- its locks
 
     def _is_used_by_caller(self) -> bool:
+        """Return whether the calling thread is in this block, or the calling task is awaited by the block's thread."""
         if (executor := _executor_of_task()) is None:
             return self.connection in hookable_atomic_blocks()
         if (thread := getattr(executor, "_work_thread", None)) is None:
@@ -157,7 +191,11 @@ class AtomicBlock(KeepingTransaction):
         return self.thread is thread
 
     def keep(self, grant: TransactionGrant, writes_before: int | None) -> None:
-        """Keep a grant's lock if this block has written under it. `writes_before` is None if it is the younger one."""
+        """
+        Keep a grant's lock if this block has written under it. If the grant is lost, make the commit fail instead.
+
+        `writes_before` is the result of `count_writes` at the acquire; None if the block began after the acquire.
+        """
         if self.is_finished or self.find_kept_lock(grant._hold):
             return
         if self.count_writes() == writes_before or self._excludes_holders(grant):
@@ -169,23 +207,28 @@ class AtomicBlock(KeepingTransaction):
             self.record_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
 
     def _excludes_holders(self, grant: TransactionGrant) -> bool:
-        """Whether the lock is in this SQLite file. A write then keeps the next holder out, and the renewals too."""
+        """
+        Return whether the lock is stored in this connection's SQLite file, in which case it is not kept.
+
+        The block's write then keeps the next holder out by itself, and would also block the lock's renewals.
+        """
         connection = self.connection
         if connection.vendor != "sqlite" or connection.is_in_memory_db():
             return False
-        if grant._django_connection is connection:  # a fake store does as the real one
+        if grant._django_connection is connection:  # a fake store behaves as the real one
             return True
         return names_sqlite_file(connection.settings_dict, grant._sqlite_file)
 
     # --- its end
 
     def before_commit(self) -> None:
-        """Raise `GrantLostError` if it must roll back."""
+        """Raise `GrantLostError` if a lock that the block has written under is lost, so that it must roll back."""
         if self.connection.vendor == "postgresql":
             self._limit_waits()  # deferred constraints wait for rows
         self.check()
 
     def end(self) -> None:
+        """Stop watching the statements, release the kept locks, and restore the timeout for rows."""
         self.is_finished = True
         with suppress(ValueError):
             self.connection.execute_wrappers.remove(self._execute)
@@ -199,37 +242,45 @@ class AtomicBlock(KeepingTransaction):
 
 
 def on_acquire(grant: TransactionGrant) -> None:
-    """At an acquire: note how much each of the caller's blocks has written so far."""
-    if not grant._spec.excludes_same_kind:
+    """At an acquire: record in the grant how many writes each of the caller's blocks has made so far."""
+    if not grant._spec.excludes_same_kind:  # others, such as read locks, are never kept
         return
     blocks: dict[AtomicBlock, int] = {}
     grant._writes_at_acquire = blocks
     if (executor := _executor_of_task()) is None:
         _note_blocks(grant, blocks, grant._hold.grant_count)
         return
-    with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task is over
-        # It runs before the task's next query.
+    with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task has returned
+        # The waiting thread runs this before the task's next query.
         executor.submit(_note_blocks, grant, blocks, grant._hold.grant_count)
 
 
-def _note_blocks(grant: TransactionGrant, into: dict[AtomicBlock, int], grants: int) -> None:
+def _note_blocks(grant: TransactionGrant, write_counts: dict[AtomicBlock, int], grant_count: int) -> None:
+    """
+    Store the write count of each of this thread's blocks in `write_counts`, and check the blocks' snapshots.
+
+    `grant_count` is how many grants the owner had on the lock just after the acquire.
+    """
     for connection in hookable_atomic_blocks():
         block = AtomicBlock.of(connection)
-        into[block] = block.count_writes()
-        if grants == 1:  # else it has re-entered its lock
+        write_counts[block] = block.count_writes()
+        if grant_count == 1:  # else the owner has re-entered its lock
             block.note_snapshot(grant)
 
 
 def before_release(grant: TransactionGrant) -> None:
     """Before a release: let each block that has written under the grant keep its lock."""
-    known, grant._writes_at_acquire = grant._writes_at_acquire, None
-    if grant._spec.excludes_same_kind and ((connections := hookable_atomic_blocks()) or known):
-        for block, writes in (dict.fromkeys(map(AtomicBlock.of, connections)) | (known or {})).items():
+    writes_at_acquire, grant._writes_at_acquire = grant._writes_at_acquire, None
+    if grant._spec.excludes_same_kind and ((connections := hookable_atomic_blocks()) or writes_at_acquire):
+        # A block that has begun since the acquire has no count, and gets None.
+        for block, writes in (
+            dict.fromkeys(map(AtomicBlock.of, connections)) | (writes_at_acquire or {})
+        ).items():
             block.keep(grant, writes)
 
 
 def _executor_of_task() -> Any:
-    """Return what runs work on the thread that waits for the calling task in ``async_to_sync``, if there is one."""
+    """Return asgiref's executor for the thread that waits for the calling task in ``async_to_sync``; else None."""
     if running_task() is None or not is_under_async_to_sync():
         return None
     return sys.modules["asgiref.sync"].AsyncToSync.executors.current

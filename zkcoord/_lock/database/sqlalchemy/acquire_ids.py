@@ -1,9 +1,13 @@
 """
-Tells which locks some code runs under, and remembers the sessions and connections that it has used there.
+Knows which locks some code runs under, and remembers the SQLAlchemy sessions and connections that it has used there.
 
-Code is under a lock if it has the acquirer's context: it is the same thread or task, or was started with a copy. Each
-acquire leaves a `AcquireId` there. A use is noted once for each request, not for each lock, so its cost does not grow
-with the number of locks.
+Code is *under* a lock if it has the acquirer's `contextvars` context: it is the same thread or task, or was started
+with a copy of the context. Each acquire leaves an `AcquireId` in the context, which lasts until its *grant*, the object
+that the acquire returns, is released.
+
+A *request* is a unit of the application's work, such as a task or one call in a thread pool. A use of a session is
+recorded once for each request, not for each lock, so its cost does not grow with the number of locks. An *ordinary*
+lock is one that a transaction may keep until its commit: not the lock of a job or a leader.
 """
 
 import sys
@@ -21,16 +25,17 @@ _numbers = count(1)
 #: The latest acquire of this context. Its lock may be released.
 latest_acquire_id: ContextVar[AcquireId | None] = ContextVar("zkcoord.mark", default=None)
 
-#: The `SessionChanges` of the innermost call of a user's function that this context is in.
+#: The `SessionChanges` of the innermost job, work item or leader's function that this context is in; else None.
 current_session_changes: ContextVar[Any] = ContextVar("zkcoord.changes", default=None)
 
 
 class RequestContext:
     """
-    The record of one request, from its first acquire until it has no grant.
+    What one request has used under its locks, from its first acquire until it has no grant left.
 
     Attributes:
-        outer: the mark of the code that has started this request under a lock.
+        outer: the acquire under which this request was started; None if it was started under no lock.
+        grants: weak references to the request's grants that are not released.
         used: for each session or connection, the largest `AcquireId.number` under which it was used.
     """
 
@@ -41,13 +46,21 @@ class RequestContext:
         self.used: dict[ref[Any], int] = {}
 
     def used_since(self, since: int = 0) -> list[Any]:
-        """Return the sessions and connections that were used under the mark with this number, or a later one."""
+        """
+        Return the sessions and connections that were used under the acquire with the number `since`, or a later one.
+        """
         used = [weak() for weak, number in list(self.used.items()) if number >= since]
         return [owner for owner in used if owner is not None]
 
 
 class AcquireId:
-    """The acquire of a grant. Later ones have larger numbers."""
+    """
+    Identifies the acquire of one grant. Creating it makes it the latest acquire of the calling context.
+
+    Attributes:
+        request_context: shared by the acquires of one request.
+        number: later acquires have larger numbers.
+    """
 
     def __init__(self, grant: Any) -> None:
         request = current_request()
@@ -58,66 +71,79 @@ class AcquireId:
             else RequestContext(request, outer)
         )
         self.number = next(_numbers)
-        self._handled = id(sys.exception())  # not the error, whose frames may have a session
+        # For `has_raised`: the error that is being handled now. Only its id, since its frames may refer to a session.
+        self._handled = id(sys.exception())
         self._grant = ref(grant, self.request_context.grants.discard)
         self.request_context.grants.add(self._grant)
         latest_acquire_id.set(self)
 
     def with_outer_ids(self) -> Iterator[AcquireId]:
-        """Yield this mark and the outer ones, whose locks its code is under, too."""
-        mark: AcquireId | None = self
-        while mark is not None:
-            yield mark
-            trail = mark.request_context
-            # Skip closed marks for good, or tasks that start each other make the chain ever longer.
-            mark = _open(trail.outer)
-            trail.outer = mark
+        """Yield this id, and then those of the outer requests, whose locks its code is under, too."""
+        acquire_id: AcquireId | None = self
+        while acquire_id is not None:
+            yield acquire_id
+            context = acquire_id.request_context
+            # Unlink finished requests for good. Otherwise tasks that start each other make the chain ever longer.
+            acquire_id = _open(context.outer)
+            context.outer = acquire_id
 
     def plain_grants(self) -> Iterator[Any]:
-        """Yield the grants of the plain locks that its code is still under: not those of jobs and leaders."""
-        grants = (weak() for mark in self.with_outer_ids() for weak in list(mark.request_context.grants))
+        """Yield the grants of the ordinary locks that the code of this acquire is still under."""
+        grants = (
+            weak() for acquire_id in self.with_outer_ids() for weak in list(acquire_id.request_context.grants)
+        )
         return (grant for grant in grants if grant is not None and grant._may_be_kept)
 
     def newest_granted_at(self) -> float:
-        """Return when the youngest of those locks was granted. A re-entry is no younger than its lock."""
-        own = self._grant() if self._grant in self.request_context.grants else None
-        if own is not None and own._may_be_kept and own._hold.grant_count == 1:  # spares a look at all others
-            return float(own._hold.granted_at)
+        """
+        Return when the newest lock of `plain_grants` was granted; ``-inf`` if there is none.
+
+        A re-entry counts with the time at which its lock was first granted.
+        """
+        own_grant = self._grant() if self._grant in self.request_context.grants else None
+        # If this acquire was no re-entry, its lock is the newest, which saves checking all others.
+        if own_grant is not None and own_grant._may_be_kept and own_grant._hold.grant_count == 1:
+            return float(own_grant._hold.granted_at)
         return max((grant._hold.granted_at for grant in self.plain_grants()), default=-inf)
 
     def record_use(self, owner: object) -> None:
-        for mark in self.with_outer_ids():
-            used = mark.request_context.used
-            key = ref(owner, used.pop)
-            used[key] = max(mark.number, used.get(key, 0))
+        """Record that a session or connection is used under this acquire, and so under the outer ones."""
+        for acquire_id in self.with_outer_ids():
+            used = acquire_id.request_context.used
+            key = ref(owner, used.pop)  # the entry goes when the session or connection is collected
+            used[key] = max(acquire_id.number, used.get(key, 0))
 
     def used_sessions_and_connections(self) -> list[Any]:
-        """Return the sessions and connections that were used under it."""
+        """Return the sessions and connections that were used under this acquire."""
         return self.request_context.used_since(self.number)
 
     def has_raised(self) -> bool:
-        """At the release: return whether an error from under the lock is on its way."""
+        """At the release: return whether an error that was raised under the lock is propagating or being handled."""
         error = sys.exception()
         return error is not None and id(error) != self._handled
 
     def close(self) -> None:
-        """Note that no later code is under this grant."""
+        """At the release: record that no later code is under this grant."""
         self.request_context.grants.discard(self._grant)
         latest_acquire_id.set(_open(latest_acquire_id.get()))
 
 
 def current_acquire_id() -> AcquireId | None:
-    """Return the latest acquire that the calling code is under."""
-    mark = _open(latest_acquire_id.get())
+    """
+    Return the latest acquire that the calling code is under; None if there is none.
+
+    An acquire does not count if another call of a pool has left it in the context of this thread.
+    """
+    acquire_id = _open(latest_acquire_id.get())
     return (
         None
-        if mark is None or current_request().shares_only_thread_with(mark.request_context.request)
-        else mark
+        if acquire_id is None or current_request().shares_only_thread_with(acquire_id.request_context.request)
+        else acquire_id
     )
 
 
-def _open(mark: AcquireId | None) -> AcquireId | None:
-    """Return this mark or the next outer one whose request still has a grant."""
-    while mark is not None and not mark.request_context.grants:
-        mark = mark.request_context.outer
-    return mark
+def _open(acquire_id: AcquireId | None) -> AcquireId | None:
+    """Return this id, or else the nearest outer one, whose request still has a grant; None if there is none."""
+    while acquire_id is not None and not acquire_id.request_context.grants:
+        acquire_id = acquire_id.request_context.outer
+    return acquire_id

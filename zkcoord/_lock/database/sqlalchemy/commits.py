@@ -1,10 +1,15 @@
 """
-A session's check before its commit: for a plain lock, `hold_until_commit` and `release_after_commit` alike.
+Checks before a session's commit that the transaction still has its locks.
 
-1. `check_held`, before the flush, which would otherwise block the rows of the next holder.
-2. `check_commit`: it flushes, which may take long, checks again, and fences.
+This serves locks that a transaction keeps because it has written under them, `hold_until_commit` and
+`release_after_commit` alike. A *grant* is one acquired lock. There are two steps:
 
-SQLAlchemy is never imported here.
+1. `check_held` comes before the flush, which would otherwise block the rows of the lock's next holder.
+2. `check_commit` flushes, which may take long, checks again, and fences.
+
+To *fence* a connection is to lock the row of a `SqlLock` in its transaction. No other client then gets the lock before
+the transaction ends, even if its *lease*, the time for which it lasts without a renewal, expires. SQLAlchemy is never
+imported here.
 """
 
 import sys
@@ -33,7 +38,11 @@ _check_grant: _Check = methodcaller("check")
 def check_held(
     grants: Iterable[TransactionGrant], owner: Any, check: _Check = _check_grant, *, will_fence: bool = False
 ) -> None:
-    """Raise if a loss may have let another holder in. `owner` is the session or Core connection, or None."""
+    """
+    Call `check`, which raises for a lost lock, on each grant whose loss may have let another holder in.
+
+    `owner` is the session or Core connection, or None. `will_fence` says that a fence will follow.
+    """
     for grant in grants:
         if owner is None or not _keeps_others_out(grant, owner, will_fence):
             check(grant)
@@ -41,17 +50,18 @@ def check_held(
 
 def _keeps_others_out(grant: TransactionGrant, owner: Any, will_fence: bool) -> bool:
     """
-    Whether a lock's lease has ended during a write to its own SQLite file.
+    Return whether a lock's lease has expired during the owner's write to the SQLite file that stores the lock.
 
-    That blocks the renewals, but also every other client's acquire. The write must have come in time, unless a fence
-    will ask the lock's row. This says nothing of the session's other databases, which may commit later.
+    Such a write blocks the renewals, but also every other client's acquire, so nobody else has had the lock. The write
+    must have come before the expiry, unless a fence will check the lock's row. This says nothing of the session's other
+    databases, which may commit later.
     """
     if grant._hold.loss() is not LossReason.DEADLINE or not (file := grant._sqlite_file):
         return False
     for connection in [owner] if hasattr(owner, "exec_driver_sql") else own_connections(owner):
         if has_written_to(file, connection):
-            statements = vars(connection).get(STATEMENTS_ATTRIBUTE)
-            return will_fence or (statements is not None and statements.first_write_at < grant._hold.deadline)
+            tracker = vars(connection).get(STATEMENTS_ATTRIBUTE)
+            return will_fence or (tracker is not None and tracker.first_write_at < grant._hold.deadline)
     return False
 
 
@@ -65,9 +75,14 @@ def check_commit(
     fenced: object = None,
 ) -> None:
     """
-    Flush, check the grants, and fence if `fences` says so. The flush's listeners may take or release locks.
+    Flush the session, check the grants, and fence if `fences` is set.
 
-    `fenced` is a connection that has its fence already. The database then keeps the lock, even after its lease.
+    Args:
+        grants: returns the grants. It is called after the flush, whose listeners may acquire or release locks.
+        check: raises if a grant does not have its lock.
+        after_flush: called between the flush and the check.
+        fenced: a connection that has its fence already. The database then keeps the lock even after its lease, so the
+            grants are not checked.
     """
     flush_all(session)
     for connection in own_connections(session) if fences else ():
@@ -80,13 +95,19 @@ def check_commit(
 
 
 def fence_session(session: Any, grants: Iterable[TransactionGrant], fenced: object = None) -> None:
-    """Fence each connection of a session that has flushed, but `fenced`. In SQLite, that one would block the others."""
-    due = {
-        id(one._hold): one for one in grants if one._has_fence and (fenced is None or not one._sqlite_file)
+    """
+    Fence each connection of a session that has flushed, except `fenced`, which has its fence already.
+
+    If there is such a connection, locks in SQLite are left out: its fence would block the other connections.
+    """
+    grant_by_hold = {
+        id(grant._hold): grant
+        for grant in grants
+        if grant._has_fence and (fenced is None or not grant._sqlite_file)
     }
     for connection in own_connections(session):
         if connection is not fenced:
-            fence_writer(due.values(), connection)
+            fence_writer(grant_by_hold.values(), connection)
 
 
 @contextmanager

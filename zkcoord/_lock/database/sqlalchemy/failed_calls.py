@@ -1,23 +1,32 @@
 """
 Decides what becomes of the changes that a failed call of a user's function has left in SQLAlchemy's transactions.
 
-The next call would commit them with its own, and until then they block the rows for other hosts. zkcoord acts only
-where it swallows the error. For each open transaction that the call has used, the first row that fits applies:
+A *call* is a run of the function of a job, a work item or a leader. The next call would commit the leftover changes
+with its own, and until then they block the rows for other hosts. zkcoord acts only where it swallows the error: in its
+own loops, and when it retries a job that the program has called directly. For each open transaction that the call has
+used, the first row that fits applies:
 
 |   | the transaction                             | a direct call, with attempts left | zkcoord's own loops |
 |---|---------------------------------------------|-----------------------------------|---------------------|
-| 1 | is a running task's; see `_ends_elsewhere`  | nothing                           | nothing             |
+| 1 | is a running task's (`_ends_elsewhere`)     | nothing                           | nothing             |
 | 2 | has no changes                              | nothing                           | nothing             |
-| 3 | is shared; see `_why_shared`                | raise                             | log an error, go on |
+| 3 | is shared (`_why_shared`)                   | raise                             | log an error, go on |
 | 4 | began in this call                          | roll back, retry                  | roll back, go on    |
 | 5 | is Core's, or has changes of an outer call  | raise                             | log an error, go on |
 | 6 | any other, as after a read at startup       | raise                             | roll back, go on    |
 
-*Changes* are writes under the call, unflushed objects, or a failed flush; for row 4, also locked rows, or an error that
-has broken it. Whole transactions are judged, never single changes. A scheduled job counts as a direct call if its
-decorator has left a transaction open. If the call has imported the ORM, each other open session counts as shared;
-outside asyncio, only until a later call of that loop or thread uses it (`SqlAlchemyTransaction.suspected_requests`).
-SQLAlchemy is never imported here.
+*Changes* are writes under the call, unflushed objects, or a failed flush. For row 4, locked rows count too, and so does
+an error that has broken the transaction. Whole transactions are judged, never single changes. A scheduled job counts as
+a direct call if its decorator has left a transaction open.
+
+Sessions are tracked only once the ORM is imported. If the call itself has imported it, each other open session counts
+as shared. Outside asyncio, that lasts only until a later call of the same loop or thread uses the session
+(`SqlAlchemyTransaction.suspected_requests`).
+
+A transaction's *owner* is its session or Core connection, and its *root* is SQLAlchemy's outermost transaction object.
+A *request* is a task, a thread, or one call in a thread pool. Each attempt of a call gets an `AcquireId`, as the
+acquire of a lock does. Code is *under* that id if it runs in the attempt, or in a task or thread that has inherited its
+context. SQLAlchemy is never imported here.
 """
 
 import sys
@@ -46,7 +55,8 @@ from zkcoord._lock.database.sqlalchemy.transaction_kinds import SessionKeepingTr
 from zkcoord._lock.identity import running_task
 from zkcoord._lock.shared_thread import AppRequest, current_request
 
-#: The transactions that were open when a loop's call failed that had imported the ORM, with its path and thread.
+#: The transactions that were open when a call failed that had imported the ORM, in one of zkcoord's loops. Each has the
+#: paths and threads of such calls.
 _suspected: WeakKeyDictionary[SqlAlchemyTransaction, set[object]] = WeakKeyDictionary()
 
 #: The running calls that have begun before the ORM was imported.
@@ -55,19 +65,20 @@ _blind: WeakSet[SessionChanges] = WeakSet()
 
 class SessionChanges:
     """
-    Follows the transactions that a call uses, from each entry until `close`. The attempts of a direct call share one.
+    Tracks the transactions that a call uses, from each ``with`` until `close`. The attempts of a direct call share one.
 
-    It has a `AcquireId`, but is no lock, and keeps nothing.
+    It takes the place of the grant in an `AcquireId`, but it is no lock, and no transaction keeps it.
     """
 
-    _may_be_kept = False  # as a `AcquireId` asks of a grant
-    _acquire_id: AcquireId | None = None
-    _own: Any = ()  # the roots that its attempts have begun
+    _may_be_kept = False  # `AcquireId` reads this attribute of a grant
+    _acquire_id: AcquireId | None = None  # of the running attempt; None if SQLAlchemy was not imported
+    _own: Any = ()  # the roots that the call's attempts have begun
 
     def __init__(self, path: str) -> None:
         self._path = path
 
     def __enter__(self) -> Self:
+        """Begin an attempt, and record which transactions have changes from before it."""
         if not has_orm():
             _blind.add(self)
         self._outer = current_session_changes.get()
@@ -75,20 +86,23 @@ class SessionChanges:
         if "sqlalchemy" in sys.modules:
             install_hooks()
             self._own = WeakSet(root for root in self._own if root.is_active)
-            for one, root in _open(getattr(root, "session", None) or root.connection for root in self._own):
-                if (
-                    None in one.acquire_id_by_request.values() or one.is_changed()
-                ):  # by another task, between two attempts
+            for transaction, root in _open(
+                getattr(root, "session", None) or root.connection for root in self._own
+            ):
+                # If another task has used or changed it between two attempts, it is no longer the call's own.
+                if None in transaction.acquire_id_by_request.values() or transaction.is_changed():
                     self._own.discard(root)
             self._acquire_id = AcquireId(self)
             used = _open(self._acquire_id.request_context.used_since())
-            self._of_callers = WeakSet(root for one, root in used if one.is_changed())
-            for session in all_sessions() if _blind and has_orm() else ():  # of an outer call, on any thread
+            # The roots that already have changes of an outer call.
+            self._of_callers = WeakSet(root for transaction, root in used if transaction.is_changed())
+            # An outer call that has imported the ORM may have changed any session unseen, on any thread.
+            for session in all_sessions() if _blind and has_orm() else ():
                 if not session._is_clean() and vars(session).get(TRANSACTION_ATTRIBUTE) not in _suspected:
                     self._of_callers.add(session.get_transaction() or session)
-            for one, of_failure in _suspected.items():
-                if of_failure & {self._path, current_thread()}:
-                    one.suspected_requests.add(self._acquire_id.request_context)
+            for transaction, paths_and_threads in _suspected.items():
+                if paths_and_threads & {self._path, current_thread()}:
+                    transaction.suspected_requests.add(self._acquire_id.request_context)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -96,113 +110,161 @@ class SessionChanges:
         self.close()
 
     def close(self) -> None:
-        """From now on, nothing is `uncommitted_changes`."""
+        """Stop tracking the attempt. From now on, `uncommitted_changes` finds nothing."""
         _blind.discard(self)
-        mark, self._acquire_id = self._acquire_id, None
-        if mark is not None:
-            mark.close()
+        acquire_id, self._acquire_id = self._acquire_id, None
+        if acquire_id is not None:
+            acquire_id.close()
 
     def has_made(self, connection: Any) -> bool:
         """Return whether the current attempt has made a connection, on the call's own task or thread."""
         if self._acquire_id is None or connection not in creators:
             return False
-        maker, made_under = creators[connection]
-        return maker == self._acquire_id.request_context.request and _is_under(made_under, self._acquire_id)
+        creator, created_under = creators[connection]
+        return creator == self._acquire_id.request_context.request and _is_under(
+            created_under, self._acquire_id
+        )
 
     def unseen(self) -> list[SqlAlchemyTransaction]:
-        """Return the transactions that the call may have used, if it has imported the ORM itself."""
-        return [one for one, _ in _open(all_sessions())] if self in _blind and has_orm() else []
+        """
+        If the call has imported the ORM itself, return the open transactions of all sessions: it may have used any.
+        """
+        return (
+            [transaction for transaction, _ in _open(all_sessions())] if self in _blind and has_orm() else []
+        )
 
     def is_in_transaction(self) -> bool:
-        """Return whether the call has used or begun one that is still open, even without a write."""
-        if (mark := self._acquire_id) is None or self.unseen():
+        """Return whether the call has used or begun a transaction that is still open, even without a write."""
+        if (acquire_id := self._acquire_id) is None or self.unseen():
             return bool(self.unseen())
         owners = [
-            *mark.used_sessions_and_connections(),
-            *(one for one, (_, under) in creators.items() if _is_under(under, mark)),
+            *acquire_id.used_sessions_and_connections(),
+            *(
+                owner
+                for owner, (_, created_under) in creators.items()
+                if _is_under(created_under, acquire_id)
+            ),
         ]
-        return any(one.in_transaction() for one in owners) or any(one.is_active for one in _begun_under(mark))
+        return any(owner.in_transaction() for owner in owners) or any(
+            root.is_active for root in _begun_under(acquire_id)
+        )
 
     def uncommitted_changes(self, *, has_caller: bool) -> dict[Any, str]:
-        """Return each session or connection with changes, and why it must not be rolled back; empty if it may."""
-        found: dict[Any, str | None] = {}
-        if mark := self._acquire_id:
-            self._own.update(_begun_under(mark))
-            for one, root in _open(mark.used_sessions_and_connections()):
-                found[one.owner] = self._judge(one, root, mark, has_caller)
-        for one in self.unseen():
-            if found.get(one.owner) is None:  # it may be another thread's
-                found[one.owner] = "is unknown, since the ORM was first imported during the call"
+        """
+        Return each session or connection in which the call has left changes, with the reason against a rollback.
+
+        An empty reason means that it should be rolled back. `has_caller` selects the table's column for a direct call.
+        """
+        reason_by_owner: dict[Any, str | None] = {}
+        if acquire_id := self._acquire_id:
+            self._own.update(_begun_under(acquire_id))
+            for transaction, root in _open(acquire_id.used_sessions_and_connections()):
+                reason_by_owner[transaction.owner] = self._judge(transaction, root, acquire_id, has_caller)
+        for transaction in self.unseen():
+            if reason_by_owner.get(transaction.owner) is None:  # it may be another thread's
+                reason_by_owner[transaction.owner] = (
+                    "is unknown, since the ORM was first imported during the call"
+                )
                 # Other tasks may have worked there unseen, and a rollback would drop their rows.
                 if not has_caller and running_task() is None and install_hooks():
-                    _suspected.setdefault(one, set()).update((self._path, current_thread()))
-        return {owner: why for owner, why in found.items() if owner is not None and why is not None}
+                    _suspected.setdefault(transaction, set()).update((self._path, current_thread()))
+        return {
+            owner: reason
+            for owner, reason in reason_by_owner.items()
+            if owner is not None and reason is not None
+        }
 
-    def _judge(self, one: SqlAlchemyTransaction, root: Any, mark: AcquireId, has_caller: bool) -> str | None:
-        """Apply the table. `has_caller`: its middle column. None = nothing, and an empty string = roll back."""
+    def _judge(
+        self, transaction: SqlAlchemyTransaction, root: Any, acquire_id: AcquireId, has_caller: bool
+    ) -> str | None:
+        """
+        Apply the module's table to one transaction. `has_caller` selects the column for a direct call.
+
+        Return None to do nothing, an empty string to roll back, or else the reason why it must not be rolled back.
+        """
         is_own = root in self._own and root in acquire_id_at_begin
-        # The call may have ended its own, and another request have begun this one.
+        # The call may have ended its own transaction, and another request may have begun this one on the same owner.
         is_used = (
             is_own
-            or one.has_written(mark)
-            or any(_is_under(it, mark) for it in [*one.acquire_id_by_request.values()])
+            or transaction.has_written(acquire_id)
+            or any(
+                _is_under(used_under, acquire_id)
+                for used_under in [*transaction.acquire_id_by_request.values()]
+            )
         )
-        if not is_used or _ends_elsewhere(one, root, mark):  # 1
+        if not is_used or _ends_elsewhere(transaction, root, acquire_id):  # row 1
             return None
-        why = _why_shared(one, root, mark, is_own)
-        if not (one.is_changed(mark) or (is_own and not why and one.may_block_others)):  # 2
+        shared_reason = _why_shared(transaction, root, acquire_id, is_own)
+        # Row 2.
+        if not (
+            transaction.is_changed(acquire_id)
+            or (is_own and not shared_reason and transaction.may_block_others)
+        ):
             return None
-        if why or is_own:  # 3, 4
-            return why
-        is_callers = one.owner_kind == "connection" or root in self._of_callers  # 5
-        return "is its caller's" if is_callers or has_caller else ""  # 6
+        if shared_reason or is_own:  # rows 3 and 4
+            return shared_reason
+        is_callers = transaction.owner_kind == "connection" or root in self._of_callers  # row 5
+        return "is its caller's" if is_callers or has_caller else ""  # row 6
 
 
 def mark_work_finished() -> None:
-    """Note that the calling code's work will not come again, so that no rollback may undo the changes so far."""
+    """Record that the calling code's work is done and will not run again, so that no rollback may undo its changes."""
     for unseen in call.unseen() if (call := current_session_changes.get()) else ():
         unseen.has_finished_work = True
-    if (mark := current_acquire_id()) is None:
+    if (acquire_id := current_acquire_id()) is None:
         return
-    around = {one.request_context for one in mark.with_outer_ids()}
-    for trail in around:
-        for one, _ in _open(trail.used_since()):
-            # The calls around it also see the sessions of the workers beside it.
-            is_beside = any(it and it.request_context not in around for it in _other_users(one).values())
-            if (trail is mark.request_context or not is_beside) and one.is_changed():
-                one.has_finished_work = True
+    own_contexts = {outer_id.request_context for outer_id in acquire_id.with_outer_ids()}
+    for context in own_contexts:
+        for transaction, _ in _open(context.used_since()):
+            # An outer request also sees the sessions of the other workers that it has started.
+            has_other_worker = any(
+                used_under and used_under.request_context not in own_contexts
+                for used_under in _other_users(transaction).values()
+            )
+            if (context is acquire_id.request_context or not has_other_worker) and transaction.is_changed():
+                transaction.has_finished_work = True
 
 
 # --- the rows of the table
 
 
-def _ends_elsewhere(one: SqlAlchemyTransaction, root: Any, mark: AcquireId) -> bool:
-    """Whether it belongs to tasks or threads that still run, as after ``gather``: to its maker, or to all its users."""
-    maker = _other_maker(one, mark)
-    others = _other_users(one)
+def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: AcquireId) -> bool:
+    """
+    Return whether other tasks or threads, which still run as after ``gather``, will end the transaction.
+
+    That is assumed if one of them has created its owner. It is also assumed if they are its only users, and either all
+    are known to run, or it was opened by an explicit ``begin()``.
+    """
+    creator = _other_maker(transaction, acquire_id)
+    other_users = _other_users(transaction)
     is_in_block = (
         root.origin.name == "BEGIN"
-        if one.owner_kind == "session"
-        else maker and root not in acquire_id_at_begin
+        if transaction.owner_kind == "session"
+        else creator and root not in acquire_id_at_begin
     )
-    is_sure = is_in_block or all(it.is_running for it in others)
+    will_be_ended = is_in_block or all(request.is_running for request in other_users)
     return bool(
-        (maker and maker.is_running) or (others and len(others) == len(one.acquire_id_by_request) and is_sure)
+        (creator and creator.is_running)
+        or (other_users and len(other_users) == len(transaction.acquire_id_by_request) and will_be_ended)
     )
 
 
-def _why_shared(one: SqlAlchemyTransaction, root: Any, mark: AcquireId, is_own: bool) -> str:
-    """Return what a rollback would destroy besides the call's changes; empty if nothing is known."""
-    if one.has_finished_work:
+def _why_shared(transaction: SqlAlchemyTransaction, root: Any, acquire_id: AcquireId, is_own: bool) -> str:
+    """
+    Return why a rollback would destroy more than the call's changes; empty if no reason is known.
+
+    `is_own` says whether the call has begun the transaction.
+    """
+    if transaction.has_finished_work:
         return "holds finished work"
-    if _other_users(one) or _other_maker(one, mark):
+    if _other_users(transaction) or _other_maker(transaction, acquire_id):
         return "is in use by another task or thread"
-    if one.owner_kind == "connection":
+    if transaction.owner_kind == "connection":
         return "has been joined by a session" if is_joined_by_session(root.connection) else ""
     if root.session.is_active and not will_commit(root.session):
         return "has joined that of a Connection, as in a test"
-    # After a rollback inside such a block, each later use of the session would fail. If a savepoint came first,
-    # SQLAlchemy gives the transaction the same origin.
+    # After a rollback inside the block of ``begin()`` or ``begin_nested()``, each later use of the session would fail.
+    # But SQLAlchemy also sets the origin BEGIN if the transaction began with a savepoint.
     if root.origin.name == "BEGIN" or root.session.in_nested_transaction():
         return (
             ""
@@ -212,47 +274,70 @@ def _why_shared(one: SqlAlchemyTransaction, root: Any, mark: AcquireId, is_own: 
     return ""
 
 
-def _other_maker(one: SqlAlchemyTransaction, mark: AcquireId) -> AppRequest | None:
-    """Return the request that has made its owner under the call and may still run, unless the caller uses it."""
-    maker, under = creators.get(owner, (None, None)) if (owner := one.owner) is not None else (None, None)
-    is_other = (
-        maker
-        and maker.is_running is not False
-        and current_request() not in (maker, *one.acquire_id_by_request)
+def _other_maker(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) -> AppRequest | None:
+    """
+    Return the request that has created the transaction's owner under the call, if it may still run.
+
+    Return None if there is none, or if the calling request is that creator or has used the transaction.
+    """
+    creator, created_under = (
+        creators.get(owner, (None, None)) if (owner := transaction.owner) is not None else (None, None)
     )
-    return maker if is_other and _is_under(under, mark) else None
+    is_other = (
+        creator
+        and creator.is_running is not False
+        and current_request() not in (creator, *transaction.acquire_id_by_request)
+    )
+    return creator if is_other and _is_under(created_under, acquire_id) else None
 
 
-def _other_users(one: SqlAlchemyTransaction) -> dict[AppRequest, AcquireId | None]:
-    """Return the other requests that have used it, and may still run: under the same lock or call, if they had one."""
-    own = current_request()
+def _other_users(transaction: SqlAlchemyTransaction) -> dict[AppRequest, AcquireId | None]:
+    """
+    Return the other requests that have used a transaction and may still run, each with the id it did so under.
+
+    A request with an id counts while a lock or call that it was under lasts. One without an id counts only if it is
+    known to be running.
+    """
+    own_request = current_request()
     return {
-        request: mark
-        for request, mark in list(one.acquire_id_by_request.items())
-        if request != own and request.is_running is not False
-        if (any(it.request_context.grants for it in mark.with_outer_ids()) if mark else request.is_running)
+        request: acquire_id
+        for request, acquire_id in list(transaction.acquire_id_by_request.items())
+        if request != own_request and request.is_running is not False
+        if (
+            any(outer_id.request_context.grants for outer_id in acquire_id.with_outer_ids())
+            if acquire_id
+            else request.is_running
+        )
     }
 
 
-def _is_under(inner: AcquireId | None, mark: AcquireId) -> bool:
+def _is_under(inner: AcquireId | None, outer: AcquireId) -> bool:
+    """Return whether code that runs under `inner` also runs under `outer`."""
     chain = () if inner is None else inner.with_outer_ids()
-    return any(one.request_context is mark.request_context and one.number >= mark.number for one in chain)
+    return any(
+        link.request_context is outer.request_context and link.number >= outer.number for link in chain
+    )
 
 
 # --- finding transactions
 
 
-def _begun_under(mark: AcquireId) -> list[Any]:
-    return [root for root, under in acquire_id_at_begin.items() if _is_under(under, mark)]
+def _begun_under(acquire_id: AcquireId) -> list[Any]:
+    """Return the roots that have begun under an id."""
+    return [root for root, begun_under in acquire_id_at_begin.items() if _is_under(begun_under, acquire_id)]
 
 
 def _open(owners: Iterable[Any]) -> list[tuple[SqlAlchemyTransaction, Any]]:
-    """Return their open transactions, each with its root. That of a connection counts only if it is followed."""
-    found: list[tuple[SqlAlchemyTransaction, Any]] = []
+    """
+    Return the open transactions of these sessions and connections, each with its root.
+
+    The transaction of a session is tracked from now on. That of a connection counts only if it is tracked already.
+    """
+    transactions: list[tuple[SqlAlchemyTransaction, Any]] = []
     for owner in owners:
         root = owner.get_transaction()
         if hasattr(root, "session"):
-            found.append((SessionKeepingTransaction.of(root), root))
-        elif (one := vars(owner).get(TRANSACTION_ATTRIBUTE)) and one.owner is owner:
-            found.append((one, root))
-    return found
+            transactions.append((SessionKeepingTransaction.of(root), root))
+        elif (tracked := vars(owner).get(TRANSACTION_ATTRIBUTE)) and tracked.owner is owner:
+            transactions.append((tracked, root))
+    return transactions

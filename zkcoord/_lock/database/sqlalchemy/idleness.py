@@ -1,4 +1,9 @@
-"""After an error under a lock, nobody may end the session. This notices that it is no longer used."""
+"""
+Notices that a transaction of SQLAlchemy is no longer used, so that its locks can be released.
+
+A transaction that has written under a lock keeps it until the commit or rollback. But after an error under the lock, it
+may be that nobody ever ends the session.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -13,26 +18,27 @@ from zkcoord._runtime.mutex import BriefMutex
 
 class IdleMonitor:
     """
-    The use of one transaction. Thread-safe.
+    Records when one transaction is used, and runs timers for it on threads of their own. Thread-safe.
 
     Attributes:
-        is_abandoned: whether `abandon_when_idle` has given it up. That never happens during a `in_use`.
+        is_abandoned: whether `abandon_when_idle` has given the transaction up. That never happens during `in_use`.
     """
 
     def __init__(self) -> None:
         self.is_abandoned = False
         self._used_at = 0.0
-        self._uses = 0
-        self._deciding = BriefMutex()
-        self._is_watched = False
-        self._ends: SimpleQueue[None] = SimpleQueue()
+        self._uses = 0  # how many `in_use` blocks are running
+        self._deciding = BriefMutex()  # orders the start of a use and the decision to abandon
+        self._is_watched = False  # whether the thread of `abandon_when_idle` has started
+        self._ends: SimpleQueue[None] = SimpleQueue()  # has an item once `end` was called
 
     def touch(self) -> None:
+        """Record that the transaction is being used now."""
         self._used_at = clock.now()
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Surround a statement or a commit, which may take long."""
+        """Surround a statement or a commit, which may take long. The transaction is not abandoned meanwhile."""
         with self._deciding:
             self._uses += 1
         try:
@@ -42,36 +48,44 @@ class IdleMonitor:
             self._uses -= 1
 
     def abandon_when_idle(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
-        """Call `give_up` on another thread, as soon as it is in the way and has not been used for
-        `waits.MAX_WAIT_S`."""
+        """
+        Call `give_up` on another thread, once the transaction has not been used for `waits.MAX_WAIT_S`.
+
+        That happens only while `is_in_the_way` returns a true value. Later calls only count as a use.
+        """
         self.touch()
         if not self._is_watched:
             self._is_watched = _start(partial(self._wait, is_in_the_way, give_up))
 
     def call_later(self, act: Callable[[], object]) -> None:
-        """Call `act` on another thread after `waits.MAX_WAIT_S`, whether or not it is used."""
+        """
+        Call `act` on another thread after `waits.MAX_WAIT_S`, whether or not the transaction is used, unless it ends.
+        """
         until = clock.now() + waits.MAX_WAIT_S
         _start(lambda: self._ends_by(until) or act())
 
     def end(self) -> None:
-        """Undo `abandon_when_idle` and `call_later`. The garbage collector may call this."""
+        """Stop the timers of `abandon_when_idle` and `call_later`. The garbage collector may call this."""
         self._ends.put(None)
 
-    def _ends_by(self, until: float) -> bool:
+    def _ends_by(self, deadline: float) -> bool:
+        """Wait for `end`, but at most until the time `deadline`. Return whether it was called."""
         with suppress(Empty):
-            self._ends.put(clock.get_until(self._ends, until))  # for its other threads
+            self._ends.put(clock.get_until(self._ends, deadline))  # put it back for the other threads
             return True
         return False
 
-    def _wait(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
+    def _wait(self, may_block_others: Callable[[], object], give_up: Callable[[], object]) -> None:
+        """Poll until the transaction is idle while it may block others, and then call `give_up`. Stop if it ends."""
         while not self.is_abandoned:
             if self._ends_by(clock.now() + waits.MAX_WAIT_S / 30):
                 return
-            if is_in_the_way():
+            if may_block_others():
                 with self._deciding:
                     self.is_abandoned = not self._uses and clock.now() >= self._used_at + waits.MAX_WAIT_S
         give_up()
 
 
 def _start(wait: Callable[[], object]) -> bool:
+    """Run `wait` on a new daemon thread. Return whether the thread has started."""
     return process.start(threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True))

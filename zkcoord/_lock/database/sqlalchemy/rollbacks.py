@@ -1,8 +1,10 @@
 """
-Rolls back a session or connection that `attempts` has chosen. An error ends the transaction, too.
+Rolls back a session or connection of SQLAlchemy in which a failed job, work item or leader has left changes.
 
-A plain session is rolled back on the calling thread, to which its driver and its listeners may be tied. So it has only
-the time limits of its own statements.
+`failed_calls` chooses what to roll back. Errors are ignored, since an error ends the transaction, too.
+
+A blocking session is rolled back on the calling thread, to which its driver and its listeners may be tied. So it has
+only the time limits of its own statements.
 """
 
 import sys
@@ -17,7 +19,11 @@ LIMIT_S = 10.0
 
 
 def roll_back_session(session: Any) -> bool:
-    """Return whether its transaction has ended. That of an ``AsyncSession`` cannot, without its event loop."""
+    """
+    Roll back a session or connection, and return whether its transaction has ended.
+
+    One for asyncio is left alone, since it cannot roll back without its event loop.
+    """
     root = session.get_transaction()
     if not _is_awaited(session):
         with signals.ignoring_errors():
@@ -26,7 +32,11 @@ def roll_back_session(session: Any) -> bool:
 
 
 async def roll_back_session_async(session: Any) -> bool:
-    """As `roll_back_session`, also for the session within an ``AsyncSession``."""
+    """
+    Roll back a session or connection, and return whether its transaction has ended.
+
+    This also works for the session within an ``AsyncSession``, whose objects are loaded again afterwards.
+    """
     if not _is_awaited(session):
         return roll_back_session(session)
     root = session.get_transaction()
@@ -41,17 +51,21 @@ async def roll_back_session_async(session: Any) -> bool:
             ):
                 await _awaited(query)
         finally:
-            if (reads := session.get_transaction()) is not None:
-                await _awaited(reads.close)  # unlike the session's, this neither expires nor detaches objects
+            if (reload_transaction := session.get_transaction()) is not None:
+                await _awaited(
+                    reload_transaction.close
+                )  # unlike the session's, this neither expires nor detaches objects
     return root is None or session.get_transaction() is not root
 
 
 def _is_awaited(owner: Any) -> bool:
+    """Return whether a session or connection is the one within an ``AsyncSession`` or ``AsyncConnection``."""
     return bool(owner.dialect.is_async) if hasattr(owner, "exec_driver_sql") else is_async(owner)
 
 
 async def _awaited(request: Callable[[], object]) -> None:
+    """Run a blocking call of SQLAlchemy on the event loop, in its greenlet. Raise `TimeoutError` after `LIMIT_S`."""
     timeout = sys.modules["asyncio"].timeout
-    # After one cancellation, a driver may wait for the server to confirm it.
+    # Two timeouts: after the first cancellation, a driver may wait for the server to confirm it.
     async with timeout(LIMIT_S * 1.1), timeout(LIMIT_S):
         await sys.modules["sqlalchemy.util"].greenlet_spawn(request)

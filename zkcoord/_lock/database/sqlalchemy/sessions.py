@@ -1,7 +1,11 @@
 """
-The connections of a session of SQLAlchemy, which is never imported here.
+Inspects a session of SQLAlchemy: its connections, and what its commit would write. SQLAlchemy is never imported here.
 
-With ``binds=``, a session has several, and the flush of its commit may open another.
+With ``binds=``, a session has several connections, and the flush of its commit may open another. A session that is
+bound to a ``Connection`` with an open transaction *joins* that transaction, and the session's commit does not commit
+it.
+
+To *fence* a connection is to lock the row of a `SqlLock` in its transaction, which then cannot commit without the lock.
 """
 
 import sys
@@ -16,10 +20,11 @@ from zkcoord._runtime import signals
 from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 
-#: SQLAlchemy gives up after as many flushes in one commit.
+#: The most flushes before one commit. SQLAlchemy gives up after the same number.
 _MOST_FLUSHES = 100
 
-#: More are not compared with their rows, or a lock for each would cost their number squared.
+#: The most dirty objects that `would_flush` checks for real changes. Without a limit, taking a lock for each object
+#: would cost their number squared.
 _MOST_COMPARED = 20
 
 _JOINED = (
@@ -37,12 +42,17 @@ def default_bind(session: Any) -> Any:
 
 
 def check_will_commit(session: Any) -> None:
-    """As `own_connections`, before a session begins: its rollback would then also end the outer transaction."""
+    """
+    Raise `ConfigError` if a session would join the transaction of its ``Connection``, and so would not commit.
+
+    Call this before the session begins: later, its rollback would also end the outer transaction.
+    """
     if _would_join(getattr(session, "sync_session", session)):
         raise ConfigError(_JOINED)
 
 
 def _would_join(session: Any) -> bool:
+    """Return whether a session, once it begins, would join an open transaction of the ``Connection`` it is bound to."""
     if getattr(session, "join_transaction_mode", None) not in ("conditional_savepoint", "rollback_only"):
         return False
     return hasattr(session.bind, "in_transaction") and bool(session.bind.in_transaction())
@@ -51,8 +61,8 @@ def _would_join(session: Any) -> bool:
 def will_commit(session: Any) -> bool:
     """Return whether a session's changes wait for its own commit. In a migration, the ``Connection`` commits."""
     with suppress(ConfigError):  # a release must not fail
-        if parts := _parts(session):
-            return any(commits and begun.is_active for _, begun, commits in parts)
+        if entries := _parts(session):
+            return any(commits and transaction.is_active for _, transaction, commits in entries)
     return not _would_join(session)
 
 
@@ -72,8 +82,8 @@ def own_connections(session: Any) -> list[Any]:
     Raises `ConfigError` if it has joined an outer transaction, unless it follows SQLAlchemy's recipe for tests.
     """
     is_own = {
-        connection: _is_own(connection, begun, commits)
-        for connection, begun, commits in _parts(session)
+        connection: _is_own(connection, transaction, commits)
+        for connection, transaction, commits in _parts(session)
         if connection.in_transaction()
     }
     if not all(is_own.values()) and session.join_transaction_mode != "create_savepoint":
@@ -82,24 +92,29 @@ def own_connections(session: Any) -> list[Any]:
 
 
 def all_sessions() -> list[Any]:
-    """Return those of the process, for what has happened before they were followed."""
+    """Return all sessions of the process. That serves to find what has happened before sessions were tracked."""
     try:
-        everyone = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()
+        session_refs = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()
     except AttributeError:
         warn_missing("sqlalchemy", "orm.session._sessions", "notice a transaction from before the first lock")
         return []
-    return [session for weak in everyone if (session := weak()) is not None]
+    return [session for weak in session_refs if (session := weak()) is not None]
 
 
 def joined_connections() -> Iterator[Any]:
     """Yield the connections whose transaction an open session has joined, and did not begin."""
     for session in all_sessions():
         with suppress(ConfigError):
-            yield from (one for one, begun, commits in _parts(session) if not _is_own(one, begun, commits))
+            yield from (
+                connection
+                for connection, transaction, commits in _parts(session)
+                if not _is_own(connection, transaction, commits)
+            )
 
 
-def _is_own(connection: Any, begun: Any, commits: bool) -> bool:
-    return commits and begun is connection.get_transaction()
+def _is_own(connection: Any, transaction: Any, commits: bool) -> bool:
+    """For an entry of `_parts`: return whether the session commits the connection's outermost transaction."""
+    return commits and transaction is connection.get_transaction()
 
 
 def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
@@ -107,7 +122,10 @@ def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
     if (transaction := session.get_transaction()) is None:
         return []
     try:
-        return [(one, begun, commits) for one, begun, commits, _ in list(transaction._connections.values())]
+        return [
+            (connection, connection_transaction, commits)
+            for connection, connection_transaction, commits, _ in list(transaction._connections.values())
+        ]
     except (AttributeError, TypeError, ValueError) as error:
         raise missing_error(
             "sqlalchemy", "SessionTransaction._connections", "find a session's connections"
@@ -123,7 +141,7 @@ def flush_all(session: Any) -> None:
 
 
 def fence_writer(grants: Collection[TransactionGrant], connection: Any) -> None:
-    """Fence a connection of a session that has flushed, unless it surely has nothing to commit."""
+    """Fence a connection of a session that has flushed, with each grant, unless it surely has nothing to commit."""
     if not grants or is_autocommit(connection.connection.dbapi_connection):
         return
     if not is_on_sqlite(connection) or _written_files(connection):  # SQLite may refuse a reader's first write
@@ -137,7 +155,11 @@ def has_written_to(file: str, connection: Any) -> bool:
 
 
 def _written_files(connection: Any) -> list[str]:
-    """Return the paths of the SQLite databases to which a transaction has written. aiosqlite cannot tell which."""
+    """
+    Return the paths of the SQLite databases to which a connection's transaction has written.
+
+    With aiosqlite that cannot be found out, so all its databases count once a transaction is open.
+    """
     driver = connection.connection.driver_connection
     if not driver.in_transaction:
         return []

@@ -1,8 +1,9 @@
 """
-Tells whether a transaction of SQLAlchemy, which is never imported here, reads the rows from before a lock.
+Finds out whether a transaction of SQLAlchemy reads the rows from before a lock. SQLAlchemy is never imported here.
 
-A database tells that a transaction has a snapshot, but not since when. `hooks` says when each begins. Without
-that date, any snapshot counts as too old.
+Above READ COMMITTED, a transaction keeps reading the rows as they were at its first statement: its *snapshot*. A
+database reveals that a transaction has a snapshot, but not since when. So `hooks` records when each transaction begins.
+Without that time, any snapshot counts as too old.
 """
 
 import sys
@@ -14,27 +15,32 @@ from zkcoord._lock.database.connections import has_snapshot, invalidate_if_cance
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError
 
-#: Where a ``Connection`` has a time before which its transaction had no snapshot. It is infinite from
+#: The attribute in which a ``Connection`` has a time before which its transaction had no snapshot. It is infinite from
 #: `date_from_first_statement` until that statement.
 _FRESH_AT = "_zkcoord_fresh_at"
 
 
 def record_begin(connection: object, before: float) -> None:
-    """Note a time before a connection's transaction began."""
+    """Record a time up to which the connection's transaction had no snapshot, such as just before it began."""
     connection.__dict__[_FRESH_AT] = before  # `vars` would be one more call in each transaction
 
 
 def date_from_first_statement(connection: Any) -> None:
-    """Let a transaction that zkcoord has just begun count from its first statement: another lock may come first."""
+    """
+    For a transaction that zkcoord has just begun: let its snapshot count from its first statement.
+
+    Another lock may be acquired before that statement, and the snapshot is then not older than that lock.
+    """
     sqlalchemy = sys.modules["sqlalchemy"]
     if not query_has_snapshot(connection):  # a listener may have read
         with suppress(sqlalchemy.exc.InvalidRequestError):  # 2.0.36, for an engine from ``execution_options``
-            # A repeat is ignored.
+            # SQLAlchemy ignores a listener that is added twice.
             sqlalchemy.event.listen(connection, "before_cursor_execute", _note_statement)
             record_begin(connection, inf)
 
 
 def _note_statement(connection: object, *_: object) -> None:
+    """As a listener before each statement: record the time, if it is the transaction's first."""
     if has_no_snapshot_yet(connection):
         record_begin(connection, clock.now())
 
@@ -50,7 +56,7 @@ def snapshot_may_predate(connection: object, granted_at: float) -> bool:
 
 
 def check_snapshot(connection: Any, granted_at: float) -> None:
-    """Reject a transaction that might not see what a lock's last holder has committed."""
+    """Raise `ConfigError` if a transaction might not see what the last holder of a lock has committed."""
     if snapshot_may_predate(connection, granted_at) and query_has_snapshot(connection):
         raise ConfigError(
             f"the transaction on {connection.engine.url.set(query={})!r} began before the lock was acquired, and at its"

@@ -1,14 +1,16 @@
 """
 On MySQL and MariaDB, refuses a session's write that may rest on rows from before its lock.
 
-At REPEATABLE READ, their default, a transaction reads one snapshot, and overwrites newer rows without an error.
+At REPEATABLE READ, their default, a transaction reads from one *snapshot*, and overwrites newer rows without an error.
+If the snapshot is older than a lock, the transaction would undo the last holder's update. So:
 
-1. Before the first statement under a plain lock, ask whether the transaction has touched a table.
-2. If so, note each plain read.
-3. Refuse a write under that lock after such a read. That comes before it is sent, so that it blocks no row. Unflushed
-   changes are refused at the release, since a framework may commit only after its response.
+1. Before the first statement under a lock, ask the database whether the transaction has a snapshot already.
+2. If so, record each read from that snapshot.
+3. Refuse a write under that lock after such a read. It is refused before it is sent, so that it blocks no row.
+   Unflushed changes are refused at the release, since a framework may commit only after its response.
 
-SQLAlchemy is never imported here.
+An `AcquireId` identifies the locks that a statement runs under, and a *grant* is one acquired lock. The locks of jobs
+and leaders are not checked. SQLAlchemy is never imported here.
 """
 
 import sys
@@ -40,7 +42,7 @@ def may_read_stale_rows(connection: Any) -> bool:
 
 class StaleReadCheck:
     """
-    The snapshot of one transaction on one connection.
+    Checks the writes of one transaction on one connection against its snapshot.
 
     Attributes:
         refusal: why the transaction must never commit; empty if it may.
@@ -51,11 +53,15 @@ class StaleReadCheck:
         self._connection = connection
         self._keeper = keeper
         self._has_snapshot = False
-        self._read_at = -inf  # when it last read from that
-        self._failure: Exception | None = None  # of the question before this statement
+        self._read_at = -inf  # when the transaction last read from the snapshot
+        self._failure: Exception | None = None  # the error of `_ask` before the current statement
 
     def before_statement(self, statement: object, mark: AcquireId) -> None:
-        """Ask, or refuse a write."""
+        """
+        Before a statement under a lock: find out whether there is an old snapshot, or else check a write against it.
+
+        Raises `ConfigError` if the statement is a write that may rest on rows from before its lock.
+        """
         connection = self._connection
         self._failure = None
         if self._has_snapshot:
@@ -64,10 +70,11 @@ class StaleReadCheck:
             return
         if is_joined_by_session(connection) or connection.invalidated:  # a test's transaction is not refused
             return
-        if (since := mark.newest_granted_at()) > -inf and snapshot_may_predate(connection, since):
+        if (granted_at := mark.newest_granted_at()) > -inf and snapshot_may_predate(connection, granted_at):
             self._ask()
 
     def _ask(self) -> None:
+        """Ask the database whether the transaction has a snapshot. If that fails, assume so, and remember the error."""
         try:
             self._has_snapshot = query_has_snapshot(self._connection)
         except self._connection.dialect.loaded_dbapi.Error as error:
@@ -77,52 +84,66 @@ class StaleReadCheck:
             self.forget_snapshot()
 
     def raise_first_error(self, error: Any) -> None:
-        """After a statement's error: if the question met the dead connection, the driver now says only "closed"."""
-        first, self._failure = self._failure, None
-        if first is not None and getattr(error, "connection_invalidated", False):
+        """
+        After a statement has failed on a dead connection: if `_ask` failed just before, raise that error instead.
+
+        The first error has the cause. For the statement, the driver says only "closed".
+        """
+        first_error, self._failure = self._failure, None
+        if first_error is not None and getattr(error, "connection_invalidated", False):
             dialect = self._connection.dialect
-            known = {
+            details = {
                 "hide_parameters": error.hide_parameters,
                 "connection_invalidated": True,
                 "dialect": dialect,
             }
             wrap = sys.modules["sqlalchemy.exc"].DBAPIError.instance
-            raise wrap(error.statement, error.params, first, dialect.loaded_dbapi.Error, **known) from first
+            raise wrap(
+                error.statement, error.params, first_error, dialect.loaded_dbapi.Error, **details
+            ) from first_error
 
     def record_read(self, verb: str, sql: str) -> None:
+        """Record the time, if this statement has read from a snapshot that may be older than a lock."""
         if self._has_snapshot and reads_snapshot(verb, sql):
             self._read_at = clock.now()
 
     def forget_snapshot(self) -> None:
-        """Note that it has no snapshot now, as after a statement that commits."""
+        """Record that the transaction has no snapshot now, as after a statement that commits."""
         self._has_snapshot = False
         record_begin(self._connection, clock.now())
 
     def check_write(self, mark: AcquireId) -> None:
-        """Raise `ConfigError` if it must not write under a mark."""
+        """Raise `ConfigError` if the transaction has read old rows under one of the locks that a write is under."""
         for grant in mark.plain_grants() if self._read_at > -inf else ():
             if self.has_stale_read_under(grant):
                 raise self.refuse(grant)
 
     def has_stale_read_under(self, grant: TransactionGrant) -> bool:
-        """Return whether it has read under a lock from a snapshot that is older."""
-        since = grant._hold.granted_at
-        return since <= self._read_at and snapshot_may_predate(self._connection, since)
+        """Return whether the transaction has read since a lock was granted, from a snapshot that may be older."""
+        granted_at = grant._hold.granted_at
+        return granted_at <= self._read_at and snapshot_may_predate(self._connection, granted_at)
 
     def refuse(self, grant: TransactionGrant) -> ConfigError:
-        """Let its commit fail, so that it needs no lock any more. Return the error."""
+        """
+        Make the commit fail, and release the locks that were kept for it. Return the error for the caller to raise.
+        """
         url = self._connection.engine.url.set(query={})
         is_first = not self.refusal
         self.refusal = STALE_SNAPSHOT_MESSAGE.format(f"transaction on {url!r}", grant.path)
-        if is_first:  # a batch may take the error for a busy lock, and skip the row
+        # Log it too: a batch may take the error for a busy lock, and skip the row.
+        if is_first:
             _log.log(ERROR, "sqlalchemy.write_refused", path=grant.path, reason=self.refusal)
         self._keeper.abandon()
         return ConfigError(self.refusal)
 
 
 def _is_write(statement: object) -> bool:
-    """Whether that is known beforehand. Not of DDL, which commits, and has no row that could be old."""
+    """
+    Return whether a statement is known to write before it is sent.
+
+    DDL does not count: it commits, and has no row that could be old.
+    """
     sql: Any = getattr(statement, "text", statement)
     verb = verb_of(sql)
-    is_text = verb in (*ROW_COUNT_VERBS, "call", "load") or (verb == "with" and is_change(verb, sql))
-    return is_text or bool(getattr(statement, "is_dml", False))
+    has_write_verb = verb in (*ROW_COUNT_VERBS, "call", "load") or (verb == "with" and is_change(verb, sql))
+    return has_write_verb or bool(getattr(statement, "is_dml", False))

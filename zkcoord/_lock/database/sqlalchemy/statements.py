@@ -1,8 +1,12 @@
 """
-Follows the statements of a transaction on one ``Connection``: notes its writes, and limits its waits.
+Tracks the statements of a transaction on one ``Connection`` of SQLAlchemy: records its writes, and limits its waits.
 
-They come from `hooks`. A listener would see no errors, would cost more, and is refused by SQLAlchemy 2.0.36 for an
-engine from ``execution_options``.
+A transaction that has written under a lock keeps that lock until it ends. An `AcquireId` identifies the locks that a
+statement runs under. It has a number, which grows with each acquire, and the `RequestContext` of the task or call that
+has acquired.
+
+The statements come from the wrappers in `hooks`. A listener would see no errors, would cost more, and is refused by
+SQLAlchemy 2.0.36 for an engine from ``execution_options``.
 """
 
 from collections.abc import Callable
@@ -26,21 +30,24 @@ from zkcoord._runtime import clock, signals
 
 @dataclass(eq=False)
 class _Savepoint:
-    wrote: dict[RequestContext, int]  # before it
+    """An open savepoint of the transaction."""
+
+    # The tracker's `_wrote` when the savepoint began, which a rollback restores.
+    wrote: dict[RequestContext, int]
 
 
-#: Stands for each savepoint that is older than all statements that were seen.
+#: Represents each savepoint that began before the tracking did.
 UNTRACKED_SAVEPOINT = _Savepoint({})
 
 
 class StatementTracker:
     """
-    Those of one transaction on one connection, as long as that is followed.
+    The statements of one transaction on one connection, for as long as the transaction is tracked.
 
     Attributes:
-        first_write_at: when the first write ended; infinite until then.
-        is_in_the_way: whether it has locked rows by a query, or an error has left it unusable.
-        old_rows: what it has read from MySQL's snapshot; None if that is not followed.
+        first_write_at: when the first write under a lock ended; infinite until then.
+        may_block_others: whether a query has locked rows, or an error has left the transaction unusable.
+        stale_read_check: refuses writes that rest on an old snapshot of MySQL; None if that is not checked.
     """
 
     def __init__(
@@ -56,27 +63,30 @@ class StatementTracker:
             else None
         )
         self._idleness = idleness
-        self._acquire_id: AcquireId | None = None
-        self._wrote: dict[
-            RequestContext, int
-        ] = {}  # as `RequestContext.used`. Savepoints share it, so it is never changed.
+        self._acquire_id: AcquireId | None = None  # what the next statement runs under
+        # For each request, the largest `AcquireId.number` under which a write waits for the commit. Savepoints share
+        # this dict, so it is replaced instead of changed.
+        self._wrote: dict[RequestContext, int] = {}
         self._savepoints: dict[str, _Savepoint] = {}
         self._limit = waits.RowLockTimeout(connection.dialect.name)
 
     def attribute_to(self, mark: AcquireId | None) -> None:
-        """Note that the connection's next statements are the transaction's, under this mark."""
+        """
+        Record that the connection's next statements belong to this transaction, and run under `mark` (None = no lock).
+        """
         self._acquire_id = mark
         vars(self._connection)[STATEMENTS_ATTRIBUTE] = self
 
     def has_written(self, mark: AcquireId | None) -> bool:
-        """Return whether a write under a mark waits for the commit."""
+        """Return whether a write under `mark` waits for the commit. With None, a write under any lock counts."""
         return self._wrote.get(mark.request_context, 0) >= mark.number if mark else bool(self._wrote)
 
     def savepoints(self) -> list[object]:
-        """Return those that it has seen begin, and not end."""
+        """Return the savepoints whose beginning was seen, and whose release was not."""
         return list(self._savepoints.values())
 
     def run(self, statement: object, execute: Callable[[], Any]) -> Any:
+        """Run a statement by calling `execute`, record what it has done, and return its result."""
         with self._idleness.in_use():
             if self.stale_read_check and self._acquire_id:
                 self.stale_read_check.before_statement(statement, self._acquire_id)
@@ -93,57 +103,69 @@ class StatementTracker:
         return result
 
     def record_result(self, result: Any) -> None:
-        """Note a statement by its result; None = it has failed."""
+        """
+        Record what a statement has done, judging by its result. None means that it has failed.
+
+        Raises `ConfigError` if it was a write that may rest on MySQL's rows from before its lock.
+        """
         if result is None and (self._connection.invalidated or self._connection.dialect.name == "postgresql"):
             self.may_block_others = True
         if not (sql := sql_of(result)):
             return
-        old_rows = self.stale_read_check
+        stale_check = self.stale_read_check
         verb = verb_of(sql)
-        name = sql.rpartition(" ")[2]
+        savepoint_name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
-            self._savepoints[name] = _Savepoint(self._wrote)
+            self._savepoints[savepoint_name] = _Savepoint(self._wrote)
         elif verb == "release":
-            self._savepoints.pop(name, None)
+            self._savepoints.pop(savepoint_name, None)
         elif verb in ("rollback", "commit"):
-            savepoint = self._savepoints.get(name, UNTRACKED_SAVEPOINT)
+            savepoint = self._savepoints.get(savepoint_name, UNTRACKED_SAVEPOINT)
             self._wrote = savepoint.wrote
             if verb == "rollback":
                 self.transaction.on_savepoint_rollback(savepoint)
             self._limit.on_savepoint_rollback()
-            if old_rows and sql.strip("; \n").lower() == verb:  # of no savepoint
-                old_rows.forget_snapshot()
+            if stale_check and sql.strip("; \n").lower() == verb:  # it ends the transaction, not a savepoint
+                stale_check.forget_snapshot()
         elif not is_change(verb, sql):
             self.may_block_others |= locks_rows(sql)
-            if old_rows and (
-                self._acquire_id or self.transaction.kept_locks
-            ):  # it may take a kept lock again
-                old_rows.record_read(verb, sql)
-        elif is_committed(self._connection, verb, sql, result):  # with all before it
+            # A read outside a lock counts too, since the program may acquire a kept lock again.
+            if stale_check and (self._acquire_id or self.transaction.kept_locks):
+                stale_check.record_read(verb, sql)
+        elif is_committed(self._connection, verb, sql, result):  # and so are all earlier writes
             self._wrote = {}
-            if old_rows:
-                old_rows.forget_snapshot()
+            if stale_check:
+                stale_check.forget_snapshot()
         elif self._acquire_id and not matched_no_rows(self._connection, verb, sql, result):
             self._note_write(self._acquire_id)
-            if old_rows:
-                old_rows.check_write(self._acquire_id)  # some writes are known only now
+            if stale_check:
+                stale_check.check_write(self._acquire_id)  # some writes are known only now
 
-    def _note_write(self, under: AcquireId) -> None:
+    def _note_write(self, acquire_id: AcquireId) -> None:
+        """
+        Record a write for the request of `acquire_id` and the outer requests. Forget the requests that hold no lock.
+        """
         self.first_write_at = min(self.first_write_at, clock.now())
-        self._wrote = {trail: number for trail, number in self._wrote.items() if trail.grants}
-        for mark in under.with_outer_ids():
-            self._wrote[mark.request_context] = max(mark.number, self._wrote.get(mark.request_context, 0))
+        self._wrote = {context: number for context, number in self._wrote.items() if context.grants}
+        for outer_id in acquire_id.with_outer_ids():
+            self._wrote[outer_id.request_context] = max(
+                outer_id.number, self._wrote.get(outer_id.request_context, 0)
+            )
 
     def limit_waits(self) -> None:
+        """Set the database's timeout for rows, if the transaction keeps a lock that the program has released."""
         if self._limit.needs_set and self.transaction.find_lock_without_grant():
             self._on_cursor(self._limit.set)
 
     def restore_waits(self) -> None:
+        """Undo `limit_waits` on MySQL, where the setting outlasts the transaction."""
         if self._limit.needs_restore:
             self._on_cursor(self._limit.restore)
 
     def _on_cursor(self, use: Callable[[Any], None]) -> None:
-        """In a broken transaction, it is the program's own statement that reports the error."""
+        """
+        Call `use` with a cursor of the driver. Ignore errors: the program's own statement reports a broken transaction.
+        """
         if not (connection := self._connection).invalidated:
             with (
                 signals.ignoring_errors(),

@@ -1,5 +1,10 @@
-"""What differs between the `SqlAlchemyTransaction` of a session and that of a Core connection. SQLAlchemy is never
-imported."""
+"""
+The two subclasses of `SqlAlchemyTransaction`: for a session, and for a Core connection.
+
+Each tracks one outermost transaction of SQLAlchemy, its *root*, whose session or connection is the *owner*. If the
+transaction has written under a lock, it keeps that lock until it ends. The classes differ in what counts as a change,
+and in how they intercept the commit and the end. SQLAlchemy is never imported here.
+"""
 
 from collections.abc import Callable
 from functools import cache, partial, partialmethod
@@ -16,7 +21,7 @@ from zkcoord.errors import ConfigError
 
 
 class SessionKeepingTransaction(SqlAlchemyTransaction):
-    """It is followed from its first use under a lock."""
+    """The transaction of a session. It is tracked from its first use under a lock."""
 
     owner_kind = "session"
     sees_reads = True
@@ -28,43 +33,64 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
         root.close = partial(self._close, root.close)
 
     def is_changed(self, mark: AcquireId | None = None) -> bool:
+        """
+        Return whether the session has a write that waits for the commit, unflushed changes, or a failed flush.
+
+        Only the writes under the lock of `mark` count; with None, those under any lock.
+        """
         if super().is_changed(mark) or (session := self.owner) is None:
             return super().is_changed(mark)
         return not session.is_active or (not session._is_clean() and would_flush(session))
 
     def refuse_unflushed(self, grant: TransactionGrant, session: Any) -> ConfigError | None:
-        """At a release: refuse a write that has not been sent yet, as if it were. Return the error."""
-        for rows in self._stale_read_checks():
-            if rows.has_stale_read_under(grant) and not session._is_clean() and would_flush(session):
-                return rows.refuse(grant)
+        """
+        At a release: refuse unflushed changes that may rest on MySQL's rows from before the lock.
+
+        They are treated like a write that was sent, so the commit will fail. Return the error; None if all is well.
+        """
+        for stale_check in self._stale_read_checks():
+            if stale_check.has_stale_read_under(grant) and not session._is_clean() and would_flush(session):
+                return stale_check.refuse(grant)
         return None
 
     def _has_changes(self, owner: Any, has_written: bool) -> bool:
+        """
+        Return whether the session's own commit would store something: a write that was sent, or unflushed changes.
+        """
         if (not has_written and owner._is_clean()) or not will_commit(owner):
             return False
         return bool(has_written or self.kept_locks or self.lost_grants or would_flush(owner))
 
     def _check_and_commit(self, commit: Callable[[], None]) -> None:
+        """Check the kept locks, and commit. They are checked once more after the commit's flush."""
         self.check()
         with last_before_commit_listener(self.owner, self._check_commit):
             commit()
 
     def _check_commit(self, session: Any) -> None:
+        """As the last ``before_commit`` listener: flush, and raise `GrantLostError` if a kept lock is lost."""
         if not self.is_finished:  # else a listener has begun the next transaction
             check_commit(session, self.grants, self.check_grant, after_flush=self._limit_waits)
 
     def _close(self, close: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
+        """Remove this object's wrappers from the root, close the root, and release the kept locks."""
         for name in ("commit", "prepare", "close"):
             vars(self._root()).pop(name, None)
         super()._close(close, *arguments, **keywords)
 
 
 class ConnectionKeepingTransaction(SqlAlchemyTransaction):
-    """It is followed from its first write under a lock, or from a statement of a job or loop that begins it."""
+    """
+    The transaction of a Core connection.
+
+    It is tracked from its first write under a lock. If a statement of a job, or of one of zkcoord's loops, begins the
+    transaction, it is tracked from that statement.
+    """
 
     owner_kind = "connection"
 
-    #: Then its commit is not checked: other databases may have made theirs, and PostgreSQL allows no query.
+    #: Whether the first phase of a two-phase commit is done. The commit itself is then not checked: other databases may
+    #: have committed already, and PostgreSQL allows no query.
     _is_prepared = False
 
     def __init__(self, root: Any) -> None:
@@ -76,19 +102,28 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
             warn_missing("sqlalchemy", "RootTransaction.__class__", "keep a lock until a connection's commit")
 
     def _has_changes(self, owner: Any, has_written: bool) -> bool:
+        """Return whether a write waits for the commit. An invalidated connection has lost its writes."""
         return has_written and not owner.invalidated
 
     def _check_and_commit(self, commit: Callable[[], None]) -> None:
+        """Commit, unless a kept lock is lost. In that case, raise `GrantLostError`."""
         self._limit_waits()
         self.check()
         commit()
 
     @staticmethod
     def _on_end(root: Any, kind: type, name: str) -> None:
+        """
+        Run in place of the root's method `name`, which is ``prepare``, ``commit``, ``rollback`` or ``close``.
+
+        Call that method of `kind`. Check the kept locks before a commit, and release them if the transaction
+        ends.
+        """
         self = vars(root.connection)[TRANSACTION_ATTRIBUTE]
         end = partial(getattr(kind, name), root)
         if root.connection.get_transaction() is not root:
-            # It has ended. If the release after its commit is cancelled, a block rolls back, and that would warn.
+            # The transaction has ended already. If the release after its commit is cancelled, a ``with`` block rolls
+            # back, and SQLAlchemy would warn of that.
             if name != "rollback":
                 end()
         elif name in ("rollback", "close") or self._is_prepared:
@@ -103,8 +138,12 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
 
 
 @cache
-def _with_ends(kind: Any) -> type:
-    """Return a subclass of a ``RootTransaction`` that reports its end. The slots of that class take no wrapper."""
-    names = (name for name in ("prepare", "commit", "rollback", "close") if hasattr(kind, name))
-    ends = {name: partialmethod(ConnectionKeepingTransaction._on_end, kind, name) for name in names}
-    return type(kind.__name__, (kind,), {"__slots__": (), **ends})
+def _with_ends(root_class: Any) -> type:
+    """
+    Return a subclass of a ``RootTransaction`` class, whose methods that end the transaction call `_on_end`.
+
+    A subclass is needed since the class has ``__slots__``, so that no wrapper can be set on an instance.
+    """
+    names = (name for name in ("prepare", "commit", "rollback", "close") if hasattr(root_class, name))
+    methods = {name: partialmethod(ConnectionKeepingTransaction._on_end, root_class, name) for name in names}
+    return type(root_class.__name__, (root_class,), {"__slots__": (), **methods})
