@@ -49,14 +49,14 @@ def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
     return ",".join([*parts, _when(call)])
 
 
-def can_replace(held: str | None, wanted: str) -> bool:
+def can_replace(held_kind: str | None, wanted_kind: str) -> bool:
     """
-    Return whether the task that has a place of the kind `held` makes a call of the kind `wanted` needless.
+    Return whether the task that has a place of the kind `held_kind` makes a call of the kind `wanted_kind` needless.
 
     The kinds must be equal, except that a retry serves each call that has no fixed time. So does a place without a kind
     (None), which belongs to a running task, or was written by version 2.2.0.
     """
-    return "eta=" not in wanted if held in (None, RETRY) else held == wanted
+    return "eta=" not in wanted_kind if held_kind in (None, RETRY) else held_kind == wanted_kind
 
 
 def _when(call: Mapping[str, Any]) -> str:

@@ -119,10 +119,10 @@ def _replace_mysqls_wait(cursor: Any, old_s: int, new_s: int) -> bool:
     return is_old
 
 
-def explain_wait(error: BaseException, keeper: KeepingTransaction) -> None:
+def explain_wait(error: BaseException, transaction: KeepingTransaction) -> None:
     """If `error` is a timeout on a row, and the transaction has a hidden lock, add a note on the possible deadlock."""
     cause = error.__cause__
     # psycopg 3 has the code in ``sqlstate``, psycopg2 in ``pgcode``, and MySQL's drivers in the first argument.
     codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *(cause or error).args[:1]
-    if any(code in _WAITED_IN_VAIN for code in codes) and (kept := keeper.find_lock_without_grant()):
+    if any(code in _WAITED_IN_VAIN for code in codes) and (kept := transaction.find_lock_without_grant()):
         error.add_note(_may_be_deadlock(kept))

@@ -51,7 +51,7 @@ class AtomicBlock(KeepingTransaction):
         " calls such as QuerySet.delete(): use smaller transactions, or one lock for the whole batch"
     )
 
-    def __init__(self, connection: Any, ending: CommitHook) -> None:
+    def __init__(self, connection: Any, hook: CommitHook) -> None:
         super().__init__()
         self.connection = connection
         self.thread = current_thread()
@@ -62,12 +62,12 @@ class AtomicBlock(KeepingTransaction):
         # Whether PostgreSQL has not begun the transaction yet, as far as this object has seen.
         self._is_idle = connection.vendor == "postgresql" and not has_open_transaction(connection.connection)
         self._limit = waits.RowLockTimeout(connection.vendor)
-        ending.lock_keeper = self
+        hook.lock_keeper = self
         # Insert at the front, since Django removes the program's own wrappers from the end.
         connection.execute_wrappers.insert(0, self._execute)
-        ending.wrap({"validate_no_broken_transaction": self._validate})
+        hook.wrap({"validate_no_broken_transaction": self._validate})
         if connection.vendor == "postgresql":
-            ending.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
+            hook.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
 
     @classmethod
     def of(cls, connection: Any) -> AtomicBlock:

@@ -47,22 +47,24 @@ class IdleMonitor:
             self.touch()
             self._uses -= 1
 
-    def abandon_when_idle(self, is_in_the_way: Callable[[], object], give_up: Callable[[], object]) -> None:
+    def abandon_when_idle(
+        self, may_block_others: Callable[[], object], give_up: Callable[[], object]
+    ) -> None:
         """
         Call `give_up` on another thread, once the transaction has not been used for `waits.MAX_WAIT_S`.
 
-        That happens only while `is_in_the_way` returns a true value. Later calls only count as a use.
+        That happens only while `may_block_others` returns a true value. Later calls only count as a use.
         """
         self.touch()
         if not self._is_watched:
-            self._is_watched = _start(partial(self._wait, is_in_the_way, give_up))
+            self._is_watched = _start(partial(self._wait, may_block_others, give_up))
 
-    def call_later(self, act: Callable[[], object]) -> None:
+    def call_later(self, action: Callable[[], object]) -> None:
         """
-        Call `act` on another thread after `waits.MAX_WAIT_S`, whether or not the transaction is used, unless it ends.
+        Call `action` on another thread after `waits.MAX_WAIT_S`, even if the transaction is used, unless it ends.
         """
         until = clock.now() + waits.MAX_WAIT_S
-        _start(lambda: self._ends_by(until) or act())
+        _start(lambda: self._ends_by(until) or action())
 
     def end(self) -> None:
         """Stop the timers of `abandon_when_idle` and `call_later`. The garbage collector may call this."""

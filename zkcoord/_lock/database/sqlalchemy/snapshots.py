@@ -20,9 +20,9 @@ from zkcoord.errors import ConfigError
 _FRESH_AT = "_zkcoord_fresh_at"
 
 
-def record_begin(connection: object, before: float) -> None:
+def record_begin(connection: object, fresh_at: float) -> None:
     """Record a time up to which the connection's transaction had no snapshot, such as just before it began."""
-    connection.__dict__[_FRESH_AT] = before  # `vars` would be one more call in each transaction
+    connection.__dict__[_FRESH_AT] = fresh_at  # `vars` would be one more call in each transaction
 
 
 def date_from_first_statement(connection: Any) -> None:

@@ -48,15 +48,15 @@ class StaleReadCheck:
         refusal: why the transaction must never commit; empty if it may.
     """
 
-    def __init__(self, connection: Any, keeper: KeepingTransaction) -> None:
+    def __init__(self, connection: Any, transaction: KeepingTransaction) -> None:
         self.refusal = ""
         self._connection = connection
-        self._keeper = keeper
+        self._keeper = transaction
         self._has_snapshot = False
         self._read_at = -inf  # when the transaction last read from the snapshot
         self._failure: Exception | None = None  # the error of `_ask` before the current statement
 
-    def before_statement(self, statement: object, mark: AcquireId) -> None:
+    def before_statement(self, statement: object, acquire_id: AcquireId) -> None:
         """
         Before a statement under a lock: find out whether there is an old snapshot, or else check a write against it.
 
@@ -66,11 +66,13 @@ class StaleReadCheck:
         self._failure = None
         if self._has_snapshot:
             if _is_write(statement):
-                self.check_write(mark)
+                self.check_write(acquire_id)
             return
         if is_joined_by_session(connection) or connection.invalidated:  # a test's transaction is not refused
             return
-        if (granted_at := mark.newest_granted_at()) > -inf and snapshot_may_predate(connection, granted_at):
+        if (granted_at := acquire_id.newest_granted_at()) > -inf and snapshot_may_predate(
+            connection, granted_at
+        ):
             self._ask()
 
     def _ask(self) -> None:
@@ -112,9 +114,9 @@ class StaleReadCheck:
         self._has_snapshot = False
         record_begin(self._connection, clock.now())
 
-    def check_write(self, mark: AcquireId) -> None:
+    def check_write(self, acquire_id: AcquireId) -> None:
         """Raise `ConfigError` if the transaction has read old rows under one of the locks that a write is under."""
-        for grant in mark.plain_grants() if self._read_at > -inf else ():
+        for grant in acquire_id.plain_grants() if self._read_at > -inf else ():
             if self.has_stale_read_under(grant):
                 raise self.refuse(grant)
 

@@ -51,18 +51,18 @@ class StatementTracker:
     """
 
     def __init__(
-        self, connection: Any, keeper: KeepingTransaction, idleness: IdleMonitor, sees_reads: bool
+        self, connection: Any, transaction: KeepingTransaction, idle_monitor: IdleMonitor, sees_reads: bool
     ) -> None:
         self.first_write_at = inf
         self.may_block_others = False
         self._connection = proxy(connection)
-        self.transaction = keeper
+        self.transaction = transaction
         self.stale_read_check = (
-            StaleReadCheck(self._connection, keeper)
+            StaleReadCheck(self._connection, transaction)
             if sees_reads and may_read_stale_rows(connection)
             else None
         )
-        self._idleness = idleness
+        self._idleness = idle_monitor
         self._acquire_id: AcquireId | None = None  # what the next statement runs under
         # For each request, the largest `AcquireId.number` under which a write waits for the commit. Savepoints share
         # this dict, so it is replaced instead of changed.
@@ -70,16 +70,22 @@ class StatementTracker:
         self._savepoints: dict[str, _Savepoint] = {}
         self._limit = waits.RowLockTimeout(connection.dialect.name)
 
-    def attribute_to(self, mark: AcquireId | None) -> None:
+    def attribute_to(self, acquire_id: AcquireId | None) -> None:
         """
-        Record that the connection's next statements belong to this transaction, and run under `mark` (None = no lock).
+        Record that the connection's next statements belong to this transaction.
+
+        They run under `acquire_id`, which is None outside a lock.
         """
-        self._acquire_id = mark
+        self._acquire_id = acquire_id
         vars(self._connection)[STATEMENTS_ATTRIBUTE] = self
 
-    def has_written(self, mark: AcquireId | None) -> bool:
-        """Return whether a write under `mark` waits for the commit. With None, a write under any lock counts."""
-        return self._wrote.get(mark.request_context, 0) >= mark.number if mark else bool(self._wrote)
+    def has_written(self, acquire_id: AcquireId | None) -> bool:
+        """Return whether a write under `acquire_id` waits for the commit. With None, a write under any lock counts."""
+        return (
+            self._wrote.get(acquire_id.request_context, 0) >= acquire_id.number
+            if acquire_id
+            else bool(self._wrote)
+        )
 
     def savepoints(self) -> list[object]:
         """Return the savepoints whose beginning was seen, and whose release was not."""

@@ -32,14 +32,14 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
         root.prepare = partial(self._commit, root.prepare)
         root.close = partial(self._close, root.close)
 
-    def is_changed(self, mark: AcquireId | None = None) -> bool:
+    def is_changed(self, acquire_id: AcquireId | None = None) -> bool:
         """
         Return whether the session has a write that waits for the commit, unflushed changes, or a failed flush.
 
-        Only the writes under the lock of `mark` count; with None, those under any lock.
+        Only the writes under the lock of `acquire_id` count; with None, those under any lock.
         """
-        if super().is_changed(mark) or (session := self.owner) is None:
-            return super().is_changed(mark)
+        if super().is_changed(acquire_id) or (session := self.owner) is None:
+            return super().is_changed(acquire_id)
         return not session.is_active or (not session._is_clean() and would_flush(session))
 
     def refuse_unflushed(self, grant: TransactionGrant, session: Any) -> ConfigError | None:
@@ -112,15 +112,15 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
         commit()
 
     @staticmethod
-    def _on_end(root: Any, kind: type, name: str) -> None:
+    def _on_end(root: Any, root_class: type, name: str) -> None:
         """
         Run in place of the root's method `name`, which is ``prepare``, ``commit``, ``rollback`` or ``close``.
 
-        Call that method of `kind`. Check the kept locks before a commit, and release them if the transaction
+        Call that method of `root_class`. Check the kept locks before a commit, and release them if the transaction
         ends.
         """
         self = vars(root.connection)[TRANSACTION_ATTRIBUTE]
-        end = partial(getattr(kind, name), root)
+        end = partial(getattr(root_class, name), root)
         if root.connection.get_transaction() is not root:
             # The transaction has ended already. If the release after its commit is cancelled, a ``with`` block rolls
             # back, and SQLAlchemy would warn of that.
