@@ -56,7 +56,9 @@ def can_replace(held_kind: str | None, wanted_kind: str) -> bool:
     The kinds must be equal, except that a retry serves each call that has no fixed time. So does a place without a kind
     (None), which belongs to a running task, or was written by version 2.2.0.
     """
-    return "eta=" not in wanted_kind if held_kind in (None, RETRY) else held_kind == wanted_kind
+    if held_kind in (None, RETRY):
+        return "eta=" not in wanted_kind
+    return held_kind == wanted_kind
 
 
 def _when(call: Mapping[str, Any]) -> str:

@@ -209,8 +209,9 @@ class SessionChanges:
 
 def mark_work_finished() -> None:
     """Record that the calling code's work is done and will not run again, so that no rollback may undo its changes."""
-    for unseen in call.unseen() if (call := current_session_changes.get()) else ():
-        unseen.has_finished_work = True
+    if call := current_session_changes.get():
+        for unseen in call.unseen():
+            unseen.has_finished_work = True
     if (acquire_id := current_acquire_id()) is None:
         return
     own_contexts = {outer_id.request_context for outer_id in acquire_id.with_outer_ids()}
@@ -280,9 +281,9 @@ def _other_maker(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) -> A
 
     Return None if there is none, or if the calling request is that creator or has used the transaction.
     """
-    creator, created_under = (
-        creators.get(owner, (None, None)) if (owner := transaction.owner) is not None else (None, None)
-    )
+    if (owner := transaction.owner) is None:
+        return None
+    creator, created_under = creators.get(owner, (None, None))
     is_other = (
         creator
         and creator.is_running is not False

@@ -15,6 +15,9 @@ from zkcoord._lock.database import waits
 from zkcoord._runtime import clock, process
 from zkcoord._runtime.mutex import BriefMutex
 
+#: How often an idle transaction is checked within `waits.MAX_WAIT_S`.
+_POLLS_PER_WAIT = 30
+
 
 class IdleMonitor:
     """
@@ -80,7 +83,7 @@ class IdleMonitor:
     def _wait(self, may_block_others: Callable[[], object], give_up: Callable[[], object]) -> None:
         """Poll until the transaction is idle while it may block others, and then call `give_up`. Stop if it ends."""
         while not self.is_abandoned:
-            if self._ends_by(clock.now() + waits.MAX_WAIT_S / 30):
+            if self._ends_by(clock.now() + waits.MAX_WAIT_S / _POLLS_PER_WAIT):
                 return
             if may_block_others():
                 with self._deciding:

@@ -116,7 +116,9 @@ class StaleReadCheck:
 
     def check_write(self, acquire_id: AcquireId) -> None:
         """Raise `ConfigError` if the transaction has read old rows under one of the locks that a write is under."""
-        for grant in acquire_id.plain_grants() if self._read_at > -inf else ():
+        if self._read_at == -inf:  # it has read nothing from an old snapshot
+            return
+        for grant in acquire_id.plain_grants():
             if self.has_stale_read_under(grant):
                 raise self.refuse(grant)
 
