@@ -1,8 +1,11 @@
 """
 ``zkcoord cron --run``: an operator runs one job of a crontab, as ``zkcoord run --slot`` would.
 
+A *slot* is one planned time of the job, and its `plan` has the time zone. The store remembers the job's schedule, and
+refuses a slot of another schedule.
+
 `run --slot` expects to be started by a scheduler on every host. An operator starts at any time, perhaps with another
-time zone or an outdated file, and waits for an answer.
+time zone or an outdated file, and waits for an answer. `_RunByHand` adapts it to that.
 """
 
 import os
@@ -27,21 +30,30 @@ from zkcoord.znodes import Deadline
 
 
 def run_by_hand(job: CronJob, orders: dict[int, RunArguments], *, again: bool) -> int:
-    """Run the newest run of a job that was due, and return the exit code. `orders` are by the numbers of its lines."""
+    """
+    Run a job for its last planned time, and return the exit code.
+
+    `arguments_by_line` says how to run each line of the job, by its line number. With `again`, make one attempt even if
+    that slot has ended.
+    """
     slot = replace(_last_due(job.schedule), is_forced=again)
-    order = orders[job.line_at(slot.due).number]
-    options = replace(order.options, attempts=1) if again else order.options
-    plan = replace(order.lock_options, quiet=False)  # --quiet would hide why nothing has run
+    arguments = orders[job.line_at(slot.due).number]
+    options = replace(arguments.options, attempts=1) if again else arguments.options
+    lock_options = replace(arguments.lock_options, quiet=False)  # --quiet would hide why nothing has run
     with open(os.devnull, "rb") as empty:  # the stdin of each line of a crontab
         os.dup2(empty.fileno(), 0)
-    with prepare_slot_run(order.settings, plan, options) as (holding, supervisor, output):
-        run = _RunByHand(holding, supervisor, order.argv, slot, options, output)
-        run.variables = order.variables
+    with prepare_slot_run(arguments.settings, lock_options, options) as (lock_holder, supervisor, output):
+        run = _RunByHand(lock_holder, supervisor, arguments.argv, slot, options, output)
+        run.variables = arguments.variables
         return run.exit_code()
 
 
 def _last_due(schedule: str) -> Slot:
-    """Return the slot of the last planned time. A scheduler's start shortly before the next would count as that one."""
+    """
+    Return the slot of the last planned time, even if the next one is near.
+
+    For a start by a scheduler, in contrast, a moment shortly before a planned time counts as that time.
+    """
     table = timetable_of(schedule)
     now = clock.wall()
     assert table is not None, "the crontab was checked"
@@ -49,39 +61,49 @@ def _last_due(schedule: str) -> Slot:
 
 
 class _RunByHand(SlotRun):
-    """Leaves the job's schedule as it is, and always says why it has run nothing."""
+    """A run of a slot that leaves the job's stored schedule as it is, and always says why it has run nothing."""
 
     def exit_code(self) -> int:
+        """Run the slot, and return the exit code. Raises `ConfigError` if the job is stored with another schedule."""
         try:
             return super().exit_code()
         except ConfigError as error:
-            if is_schedule_mismatch(error, self.job.path):  # Its advice would move the job for all hosts.
+            # The usual hint of this error would change the job's schedule for all hosts.
+            if is_schedule_mismatch(error, self.job.path):
                 raise self._other_schedule(self._retry_until_reply(self._history)) from None
             raise
 
     def request_slot(self, again: bool) -> SlotProgress:
+        """Record that the slot is due, and return its progress. The first call adopts the stored schedule's text."""
         if not again:
             self._use_stored_spelling(self._retry_until_reply(self._history))
         return super().request_slot(again)
 
     def report_not_run(self, text: str, result: CallResult) -> None:
-        if result.pause:  # The other message, about a late start, is for schedulers.
+        """Print why the job was not run, if it is paused. The other reason, a late start, concerns schedulers."""
+        if result.pause:
             super().report_not_run(text, result)
 
     def _say_already_ended(self, text: str) -> None:
         self.output.say(f"{'no further attempt' if self.has_worked else 'not run'} here: {text}")
 
     def _say_failed(self, text: str) -> None:
-        advice = how_to_rerun(self.job.path, self.slot)
-        super()._say_failed(text.replace(advice, "to run it again, add --again"))
+        """Report that the slot has failed, with ``--again`` in place of the general hint on how to rerun it."""
+        general_hint = how_to_rerun(self.job.path, self.slot)
+        super()._say_failed(text.replace(general_hint, "to run it again, add --again"))
 
     def _history(self, timeout: float) -> JobHistory:
+        """Read the job's stored schedule and attempts. The result is empty for a new job."""
         with suppress(ConfigError):  # The job is new; `request_slot` raises any other error again.
             return self.job.read_history(Deadline(timeout))
         return JobHistory()
 
     def _use_stored_spelling(self, history: JobHistory) -> None:
-        """A run stores its schedule, and would replace an equivalent one, such as Europe/Berlin by Europe/Paris."""
+        """
+        If the slot's schedule is equivalent to the stored one, give the slot the stored text and zone.
+
+        A run stores its schedule, and would otherwise replace, say, Europe/Berlin by Europe/Paris.
+        """
         if history.plan and self.slot.plan and has_schedule_of(self.slot, history):
             plan = self.slot.plan
             if not is_same_zone(plan.zone, history.plan.zone):
@@ -89,13 +111,14 @@ class _RunByHand(SlotRun):
             self.slot = replace(self.slot, schedule=history.schedule, plan=plan)
 
     def _other_schedule(self, history: JobHistory) -> ConfigError:
+        """Return the error for a job whose stored schedule, in `history`, differs from the one in this crontab."""
         table = parse_schedule(self.slot.text)
         zone = history.plan and history.plan.zone
-        advice = "use the crontab and the time zone that the job's hosts have"
+        hint = "use the crontab and the time zone that the job's hosts have"
         if zone and table and table.is_local and table.text == history.schedule:
-            advice = f"its line has no CRON_TZ, so run this command with TZ={shell_word(zone)}"
-        stored = printable(schedule_text(history.schedule, history.plan))
-        own = schedule_text(self.slot.schedule, self.slot.plan)
+            hint = f"its line has no CRON_TZ, so run this command with TZ={shell_word(zone)}"
+        stored_schedule = printable(schedule_text(history.schedule, history.plan))
+        local_schedule = schedule_text(self.slot.schedule, self.slot.plan)
         return ConfigError(
-            f"not run: {self.job.path} has the schedule {stored}, but here it is {own}: {advice}"
+            f"not run: {self.job.path} has the schedule {stored_schedule}, but here it is {local_schedule}: {hint}"
         )

@@ -19,7 +19,7 @@ _FIRST = {"time": None, "level": "warning", "event": "cron.message", "job": None
 
 
 class JsonLog(logging.Handler):
-    """Also a handler for the warnings of the library."""
+    """Formats messages as lines of JSON. It is also a logging handler, for the warnings of the library."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -31,18 +31,22 @@ class JsonLog(logging.Handler):
         self._log = structlog.BoundLogger(structlog.ReturnLogger(), processors, {})
 
     def render(self, text: str, /, **fields: object) -> bytes:
-        """Return one line of the log."""
+        """Return one line of the log: a JSON object with the time, `fields` and `text`."""
         return f"{self._log.msg(**fields | {'text': text})}\n".encode()
 
     def emit(self, record: logging.LogRecord) -> None:
-        given = vars(record)
-        fields = {"event": given.get("zkcoord_event", record.name), "level": record.levelname.lower()}
-        self._say(self.format(record), **given.get("zkcoord_fields", {}) | fields)
+        attributes = vars(record)
+        fields = {"event": attributes.get("zkcoord_event", record.name), "level": record.levelname.lower()}
+        self._say(self.format(record), **attributes.get("zkcoord_fields", {}) | fields)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Take all that would be printed to stderr."""
-        before = stderr.structured_sink, logging.lastResort
+        """
+        Within the block, write zkcoord's messages and unhandled log records to stderr as JSON.
+
+        A `ConfigError` from the block is logged, and becomes the exit code for wrong usage.
+        """
+        old_sinks = stderr.structured_sink, logging.lastResort
         stderr.structured_sink = self._say
         logging.lastResort = self
         try:
@@ -51,7 +55,8 @@ class JsonLog(logging.Handler):
             self._say(explain_for_cli(error), level="error", event="cron.invalid")
             raise click.exceptions.Exit(exit_codes.USAGE) from None
         finally:
-            stderr.structured_sink, logging.lastResort = before
+            stderr.structured_sink, logging.lastResort = old_sinks
 
     def _say(self, text: str, /, **fields: object) -> None:
+        """Write one message to stderr as JSON, with its secrets masked."""
         write_lines(2, self.render(masked(text), **fields))

@@ -1,9 +1,12 @@
 """
 The launcher: a process that forks a supervisor for each run of ``zkcoord cron``.
 
+A *supervisor* is the process that starts a job's command, and terminates it before its lock expires. The *link* is the
+socket over which a run talks to its supervisor.
+
 ``zkcoord run`` forks its supervisor before it has threads. ``cron`` needs supervisors long after that, and a process
-with threads cannot fork safely. So it forks the launcher first, and sends it three descriptors for each run: the link
-to the supervisor, and the run's stdout and stderr.
+with threads cannot fork safely. So it forks the launcher first, and sends it three descriptors for each run: the
+supervisor's end of the link, and the run's stdout and stderr.
 """
 
 import os
@@ -21,7 +24,9 @@ from zkcoord.cli.run import supervisor
 
 class Launcher:
     """
-    Create it before any other thread starts. The launcher ends when this is closed, or this process dies.
+    Forks the launcher, and sends it requests. Create it before any other thread starts.
+
+    The launcher ends with the ``with`` block, or when this process dies.
 
     Attributes:
         socket: becomes readable if the launcher has died.
@@ -29,13 +34,13 @@ class Launcher:
 
     def __init__(self) -> None:
         self.socket: socket.socket
-        self.socket, theirs = socket.socketpair()
+        self.socket, launcher_end = socket.socketpair()
         ignored = supervisor.ignored_signals()
         self._pid = os.fork()
         if self._pid == 0:
             self.socket.close()
-            _serve(theirs, ignored)
-        theirs.close()
+            _serve(launcher_end, ignored)
+        launcher_end.close()
         if os.getpid() == 1:
             supervisor.reap_orphans()
 
@@ -44,20 +49,21 @@ class Launcher:
 
     def __exit__(self, *_: object) -> None:
         self.socket.close()
-        if os.getpid() != 1:  # which would wait for all of its children
+        # Process 1 ignores SIGCHLD here, so its `waitpid` would wait for all of its children.
+        if os.getpid() != 1:
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)
 
     def launch(self, output: PrefixedOutput) -> socket.socket:
         """Start a supervisor, and return the link to it. If it cannot start, the link is closed from the other end."""
-        mine, theirs = socket.socketpair()
-        with theirs, output.open_pipes() as (stdout, stderr), suppress(ConnectionError):
-            socket.send_fds(self.socket, [b"."], [theirs.fileno(), stdout, stderr])
-        return mine
+        run_end, supervisor_end = socket.socketpair()
+        with supervisor_end, output.open_pipes() as (stdout, stderr), suppress(ConnectionError):
+            socket.send_fds(self.socket, [b"."], [supervisor_end.fileno(), stdout, stderr])
+        return run_end
 
 
 class LaunchedLink(supervisor.SupervisorLink):
-    """A supervisor that starts at its first use, since most hosts only wait for another one's run."""
+    """The link to a supervisor that starts at the link's first use, since most hosts only wait for another's run."""
 
     def __init__(self, launcher: Launcher, output: PrefixedOutput) -> None:
         self._launcher = launcher
@@ -69,19 +75,26 @@ class LaunchedLink(supervisor.SupervisorLink):
         return self._launcher.launch(self._output)
 
     def close(self) -> None:
+        """If a supervisor was started, make it exit, and wait a limited time for that. It kills a running command."""
         if "socket" in vars(self):
             with self.socket, suppress(OSError):
                 self.socket.shutdown(socket.SHUT_WR)
                 self.socket.settimeout(supervisor.EXIT_TIMEOUT_S)
-                while self.socket.recv(65_536):  # until it has ended
+                while self.socket.recv(65_536):  # until the supervisor has exited
                     pass
 
 
 def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
+    """
+    In the launcher: fork a supervisor for each request, and exit when the socket `requests` is closed.
+
+    `ignored` has the signals that ``zkcoord cron`` ignored at its start, and that the commands ignore, too.
+    """
     try:
         os.setsid()  # so that a terminal's signals reach only `cron`, which passes them on once
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        for number in (*FORWARDED_SIGNALS, signal.SIGCHLD):  # the kernel then reaps the supervisors
+        # With SIGCHLD ignored, the kernel reaps the supervisors.
+        for number in (*FORWARDED_SIGNALS, signal.SIGCHLD):
             signal.signal(number, signal.SIG_IGN)
         while descriptors := socket.recv_fds(requests, 1, 3)[1]:
             with suppress(OSError):  # the system has no process left
@@ -95,6 +108,7 @@ def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
 
 
 def _supervise(descriptors: list[int], ignored: frozenset[int]) -> NoReturn:
+    """In a child of the launcher: become a supervisor. `descriptors` are its link, its stdout and its stderr."""
     try:
         link, *streams = descriptors
         os.set_inheritable(link, False)

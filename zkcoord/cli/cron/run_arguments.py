@@ -1,4 +1,9 @@
-"""Turns the lines of a crontab into what ``zkcoord run --slot`` would be told, through that command's own parser."""
+"""
+Turns a line of a crontab into the arguments with which ``zkcoord run --slot`` would run it.
+
+The options come from the ``# job:`` comment above the line, and from the crontab's ``ZKCOORD_…`` variables. They go
+through the parser of ``zkcoord run`` itself.
+"""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -17,7 +22,7 @@ from zkcoord.cli.run.loop import SECRET_VARIABLES, LockOptions, inherited_enviro
 from zkcoord.cli.run.slots import SlotOptions
 from zkcoord.errors import ConfigError
 
-#: Options of `run` that a line has already decided, or that would run it on every host.
+#: The options of `run` that a job's comment may not have, each with the reason.
 _DECIDED = {
     "slot": "the line gives the schedule",
     "slot_name": "the line gives the schedule",
@@ -29,8 +34,17 @@ _DECIDED = {
 
 @dataclass(frozen=True, slots=True)
 class RunArguments:
-    """How one line is run. `redacted_variables` has the variables that the command gets without their secrets, or not
-    at all."""
+    """
+    How one line of a crontab is run.
+
+    Attributes:
+        settings: how to connect to the store.
+        argv: the shell, ``-c`` and the line's command.
+        catch_up: the seconds of ``--catch-up``; None if it is not set.
+        crontab_variables: the variables that are set above the line.
+        redacted_variables: those of them that zkcoord reads itself, with the values that the command gets. These have
+            no secrets; None = the command does not get the variable.
+    """
 
     settings: CliSettings
     lock_options: LockOptions
@@ -54,9 +68,11 @@ class RunArguments:
 
 
 def comment_parser() -> click.Command:
-    """Return a command with the options of `run`, and ``--catch-up``."""
+    """Return a click command that parses a ``# job:`` comment. It has the options of `run`, and ``--catch-up``."""
     show_environment(run)
-    options: list[click.Parameter] = [one for one in run.params if isinstance(one, click.Option)]
+    options: list[click.Parameter] = [
+        parameter for parameter in run.params if isinstance(parameter, click.Option)
+    ]
     catch_up = click.Option(["--catch-up"], type=duration)
     return click.Command("run", params=[*options, catch_up], add_help_option=False)
 
@@ -70,45 +86,55 @@ def run_arguments_for(
     let_finish: bool = False,
 ) -> RunArguments:
     """
-    Return the order for a line. The last three arguments are from the command line of ``cron``.
+    Return how to run one line of a job.
+
+    `parser` is from `comment_parser`. The last three arguments are from the command line of ``zkcoord cron``.
 
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
     """
     command = _native(line.command)
-    read = {
+    option_variables = {
         name: _native(line.variables[name]) for name in _variables_read_by(parser) if name in line.variables
     }
     settings = replace(given, given=dict(given.given))
     try:
-        with _environment(read):
+        with _environment(option_variables):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
             inherited = inherited_environment()
             directory = os.path.expanduser(_native(line.variables.get(DIRECTORY_VARIABLE, ""))) or None
-        if not settings.given.get("hosts"):  # not typed
+        if not settings.given.get("hosts"):  # --hosts is on no command line
             check_spelling(line.variables)
-            if read.get(HOSTS_VARIABLE) == "":  # click takes it for none
+            if option_variables.get(HOSTS_VARIABLE) == "":  # click treats an empty variable as unset
                 raise ConfigError(f"{HOSTS_VARIABLE} is empty: name the servers, or delete that line")
-        for name, why in _DECIDED.items():
+        for name, reason in _DECIDED.items():
             if values.pop(name):
-                raise ConfigError(f"leave out --{name.replace('_', '-')}: {why}")
-        own = values.pop("catch_up")
+                raise ConfigError(f"leave out --{name.replace('_', '-')}: {reason}")
+        job_catch_up = values.pop("catch_up")
         values["let_finish"] |= let_finish
-        plan, options = check_slot_arguments(settings, job.path, [command], values)
+        lock_options, options = check_slot_arguments(settings, job.path, [command], values)
     except click.ClickException as error:
         text = error.format_message()
-        if text.startswith("Got unexpected extra argument"):  # it repeats them, and they may be a command
+        # click's message repeats the extra words, which may be a command.
+        if text.startswith("Got unexpected extra argument"):
             text = "this comment has a word that belongs to no option: put quotes around a value with spaces"
         raise ConfigError(f"{text} (`zkcoord run --help` lists the options)") from None
-    replaced = {name: inherited.get(name) for name in read}
+    redacted = {name: inherited.get(name) for name in option_variables}
     argv = [_native(line.shell), "-c", command]
-    catch_up = catch_up if own is None else own
+    catch_up = catch_up if job_catch_up is None else job_catch_up
     return RunArguments(
-        settings, replace(plan, directory=directory), options, argv, catch_up, line.variables, replaced
+        settings,
+        replace(lock_options, directory=directory),
+        options,
+        argv,
+        catch_up,
+        line.variables,
+        redacted,
     )
 
 
 def _variables_read_by(parser: click.Command) -> set[str]:
+    """Return the names of the environment variables that can affect the options of `parser`, or contain secrets."""
     names = {"HOME", *SECRET_VARIABLES}  # HOME is for a ~ in the name of a file.
     for option in parser.params:
         names.update([option.envvar] if isinstance(option.envvar, str) else option.envvar or ())
@@ -122,13 +148,13 @@ def _native(text: str) -> str:
 
 @contextmanager
 def _environment(variables: dict[str, str]) -> Iterator[None]:
-    """Set variables for a moment, before there are threads."""
-    before = {name: os.environ.get(name) for name in variables}
+    """Set environment variables during the ``with`` block. Use this only before other threads have started."""
+    old_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in old_values.items():
             if value is None:
                 del os.environ[name]
             else:

@@ -1,18 +1,24 @@
-"""The variables of a crontab. All lines share one record of them, so a line costs the same however many there are."""
+"""
+The variables of a crontab, as each of its lines sees them.
+
+Each assignment in the file makes a new *version*. All versions share one history of the values, so a line costs the
+same however many variables there are.
+"""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 
 
 class CrontabVariables(Mapping[str, str]):
-    """The variables that are set above one line. Only the newest instance of a file may be `updated`."""
+    """A read-only mapping of the variables that are set above one line. Two instances are compared by their hashes."""
 
     def __init__(self) -> None:
-        self._values: dict[str, list[tuple[int, str]]] = {}  # each value with the version that has set it
+        self._values: dict[str, list[tuple[int, str]]] = {}  # for each name: (version, value), oldest first
         self._version = 0
         self._digest = 0  # a hash of all names and values, independent of their order
 
     def updated(self, name: str, value: str) -> CrontabVariables:
+        """Return the next version, in which `name` has `value`. Call this only on the newest version of a file."""
         new = CrontabVariables()
         new._values = self._values
         new._version = self._version + 1

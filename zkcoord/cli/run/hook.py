@@ -1,4 +1,8 @@
-"""The command of ``--on-end``. It runs after the lock is released, and cannot change the job's result."""
+"""
+Runs the *hook*, the shell command line of ``zkcoord run --on-end``.
+
+The hook runs after the job's lock is released, and cannot change the job's result.
+"""
 
 import os
 import signal
@@ -10,8 +14,9 @@ from zkcoord._runtime import clock
 from zkcoord.cli.common.signals import TERMINATING_SIGNALS
 from zkcoord.cli.run.loop import LockHolder, inherited_environment
 
-#: Seconds from TERM to KILL, and between two looks at the process.
+#: Seconds from TERM to KILL.
 _GRACE_S = 2.0
+#: Seconds between two polls of the hook's process.
 _LOOK_S = 0.02
 
 
@@ -23,7 +28,15 @@ def run_hook(
     streams: tuple[int, int],
     say: Callable[[str], None],
 ) -> None:
-    """Run a shell command line, and end it after `limit_s` or a signal. Its failure is told to `say`."""
+    """
+    Run the shell command line `line`, and wait for it. Terminate it after `timeout_s`, or if zkcoord gets a signal.
+
+    Args:
+        variables: added to the hook's environment.
+        lock_holder: receives the signals, and decides whether ``--let-finish`` keeps one from the hook.
+        streams: the descriptors for the hook's stdout and stderr.
+        say: prints a message if the hook fails. No error is raised for that.
+    """
     env = inherited_environment() | variables
     try:
         hook = subprocess.Popen(
@@ -37,24 +50,24 @@ def run_hook(
     except (OSError, ValueError) as error:
         say(f"--on-end could not be started: {error}")
         return
-    until = clock.deadline_in(limit_s)
-    why = None
-    while why is None and hook.poll() is None:
+    deadline = clock.deadline_in(limit_s)
+    stop_reason = None
+    while stop_reason is None and hook.poll() is None:
         if not all(
             map(
                 holding.defers_signal,
                 TERMINATING_SIGNALS.intersection(holding.signal_waiter.wait(_LOOK_S)[0]),
             )
         ):
-            why = "zkcoord got a signal"
-        elif clock.now() >= until:
-            why = f"--on-end-timeout allows {limit_s:g} s"
-    if why is not None:
+            stop_reason = "zkcoord got a signal"
+        elif clock.now() >= deadline:
+            stop_reason = f"--on-end-timeout allows {limit_s:g} s"
+    if stop_reason is not None:
         for number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(hook.pid, number)
             with suppress(subprocess.TimeoutExpired):
                 hook.wait(_GRACE_S)
-        say(f"--on-end was terminated: {why}")
+        say(f"--on-end was terminated: {stop_reason}")
     elif code := hook.returncode:
         say(f"--on-end failed with exit code {code if code > 0 else 128 - code}")

@@ -1,4 +1,9 @@
-"""Chooses a command's label: the name of its script or program, never an argument, which may contain a secret."""
+"""
+Chooses the default *label* of a command, the text that operators see next to its lock.
+
+The label is the name of the script or program. It is never an argument or a variable's value, which may contain a
+secret. A *starter* is a program that only runs another command, such as ``nice`` or ``sudo``, and is skipped.
+"""
 
 import os
 import re
@@ -6,7 +11,7 @@ import shlex
 from collections.abc import Sequence
 from itertools import dropwhile
 
-#: Programs that run another command: their options that take a value, and the number of arguments before the command.
+#: For each starter: the letters of its options that take a value, and the number of its arguments before the command.
 _STARTERS = {
     "env": ("uC", 0),
     "ionice": ("cnpPu", 0),
@@ -20,8 +25,8 @@ _STARTERS = {
 
 _INTERPRETER = re.compile(r"(python|pypy|perl|ruby|node|php|bash|dash|ksh|zsh|sh)[\d.]*\Z")
 
-#: Known options of interpreters: those without a value, and those with one. After any other option, the next word may
-#: be program text or an argument, and contain a secret.
+#: For each interpreter: the letters of its known options without a value, and of those with a value. After any other
+#: option, the next word may be program text or an argument, and contain a secret.
 _OPTIONS = {
     "python": ("bBdEiIOPqRsSuvx", "WX"),
     "pypy": ("bBdEiIOPqRsSuvx", "WX"),
@@ -30,28 +35,32 @@ _OPTIONS = {
     "node": ("i", "Cr"),
     "php": ("nq", "cdz"),
 }
+#: The same two sets of letters for shells.
 _OF_SHELLS = ("abefhiklmnprtuvxBCEHPT", "oO")
 
 #: Builtins that only prepare the shell for the work of a line.
 _PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask"))
 
+#: Matches the start of an assignment, ``NAME=``.
 _VARIABLE = re.compile(r"[^/=]+=")
 
-#: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment.
+#: One character that cannot open or close anything, or a harmless escape.
 _QUOTED = r"""(?:[^'"`\\(){}#]|\\[%\w])"""
+#: A sequence of such characters, in or outside quotes.
 _PLAIN = rf"""(?:{_QUOTED}|'{_QUOTED}*+'|"{_QUOTED}*+")*+"""
+#: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment.
 _EXPANSION = re.compile(rf"\$\{{(?!\w+\}}){_PLAIN}\}}|\$\((?![^()]*\bcase\b){_PLAIN}\)|`{_PLAIN}`")
 
-#: The beginning of any other, or of an array. Only a shell can tell where it ends.
+#: The beginning of any other expansion, or of an array. Only a shell can find its end.
 _OPENING = re.compile(r"\$\{(?!\w+\})|\$['\[]|`|(?<=[^\s&|;(])\(")
 
-#: Longest label.
+#: The maximum length of a label.
 _LENGTH = 60
 
 
 def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     """
-    Return the label of a command; None if it is empty.
+    Return the label of a command. If no name is found, return None, or "sh" for a line that was only partly read.
 
     Args:
         command: the program and its arguments; with `is_shell`, the words of a shell command line.
@@ -61,20 +70,26 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     if is_shell:
         words, is_whole = _shell_words(" ".join(command))
         words = _after_preparation(words)
-    words = words[:500]  # `_name` calls itself for each starter.
+    # Limit the recursion, since `_name` calls itself for each starter.
+    words = words[:500]
     return os.path.basename(_name(words))[:_LENGTH] or (None if is_whole else "sh")
 
 
 def without_expansions(line: str) -> tuple[str, bool]:
-    """Return a shell line as far as no word can be a piece of a variable's value, and whether that is all of it."""
-    before, sign, rest = line.partition("=")
-    rest = sign + _EXPANSION.sub("$_", _EXPANSION.sub("$_", rest))  # one may contain another
-    certain, *doubtful = _OPENING.split(rest, maxsplit=1)
-    return before + certain, not doubtful
+    """
+    Return a shell line that can be split into words without exposing a piece of a variable's value.
+
+    After the first ``=``, each expansion becomes ``$_``, and the line is cut at one whose end is uncertain. The second
+    result is True if nothing was cut.
+    """
+    head, equals_sign, tail = line.partition("=")
+    tail = equals_sign + _EXPANSION.sub("$_", _EXPANSION.sub("$_", tail))  # expansions can be nested
+    certain, *cut_off = _OPENING.split(tail, maxsplit=1)
+    return head + certain, not cut_off
 
 
 def _shell_words(line: str) -> tuple[list[str], bool]:
-    """Split a line `without_expansions`; also return whether these are all of its words."""
+    """Split a shell line into words, without its expansions. Also return whether these are all of its words."""
     line, is_whole = without_expansions(line)
     lexer = shlex.shlex(line, posix=True, punctuation_chars="();<>|&`")
     lexer.whitespace_split = True
@@ -89,38 +104,38 @@ def _shell_words(line: str) -> tuple[list[str], bool]:
 
 
 def _after_preparation(words: list[str]) -> list[str]:
-    """Return a shell line from its first command that does some work, if it has one."""
-    starts = [0, *(at + 1 for at, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
-    return words[next((at for at in starts if _does_work(words[at : at + 500])), 0) :]
+    """Return the words of a shell line from its first command that does some work; all words if there is none."""
+    starts = [0, *(index + 1 for index, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
+    return words[next((index for index in starts if _does_work(words[index : index + 500])), 0) :]
 
 
 def _does_work(words: list[str]) -> bool:
-    """A command that only sets variables prepares the shell, too."""
+    """Return whether the first command in `words` does more than prepare the shell or set variables."""
     first = next(dropwhile(_VARIABLE.match, words), ";")
     return first not in _PREPARATION and first.strip("()`") not in ("&&", ";")
 
 
 def _name(words: list[str]) -> str:
-    """Return the script or program that finally runs."""
+    """Return the script or program that finally runs, behind any assignments and starters; "" if there is none."""
     while words and _VARIABLE.match(words[0]):
         words = words[1:]
     if not words:
         return ""
     program = os.path.basename(words[0])
     if program in _STARTERS:
-        valued, count = _STARTERS[program]
-        arguments = _arguments(words[1:], valued)
+        letters_with_value, argument_count = _STARTERS[program]
+        arguments = _arguments(words[1:], letters_with_value)
         options = words[1 : len(words) - len(arguments)]
         if program == "env" and any(re.match(r"-\w*S|--split", option) for option in options):
             return program  # one word contains the whole command line
-        return _name(arguments[count:]) or program
+        return _name(arguments[argument_count:]) or program
     return _script(program, words[1:]) if _INTERPRETER.match(program) else program
 
 
 def _script(program: str, words: list[str]) -> str:
-    """Return the script that an interpreter runs, or the interpreter itself if in doubt."""
+    """Return the script or Python module that the interpreter `program` runs; if in doubt, `program` itself."""
     kind = program.rstrip("0123456789.")
-    flags, valued = _OPTIONS.get(kind, _OF_SHELLS)
+    flags, letters_with_value = _OPTIONS.get(kind, _OF_SHELLS)
     while words and words[0].startswith("-"):
         option = words[0]
         words = words[1:]
@@ -128,11 +143,11 @@ def _script(program: str, words: list[str]) -> str:
             break
         if option.startswith("--") and "=" in option:
             continue
-        for place, letter in enumerate(option[1:] or "-", 2):
-            value = option[place:]
+        for value_start, letter in enumerate(option[1:] or "-", 2):
+            value = option[value_start:]
             if letter == "m" and kind in ("python", "pypy"):
                 return value or "".join(words[:1]) or program
-            if letter in valued:
+            if letter in letters_with_value:
                 words = words if value else words[1:]
                 break
             if letter not in flags:
@@ -140,12 +155,13 @@ def _script(program: str, words: list[str]) -> str:
     return words[0] if words else program
 
 
-def _arguments(words: list[str], valued: str) -> list[str]:
+def _arguments(words: list[str], letters_with_value: str) -> list[str]:
+    """Return the words after the leading options. The options in `letters_with_value` take the next word as well."""
     while words and words[0].startswith("-"):
         option = words[0]
         words = words[1:]
         if option == "--":
             break
-        if len(option) == 2 and option[1] in valued:
+        if len(option) == 2 and option[1] in letters_with_value:
             words = words[1:]
     return words

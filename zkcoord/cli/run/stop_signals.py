@@ -1,19 +1,23 @@
 """
 Decides whether a signal has stopped a job. A command that exits with 0 after that may only have tidied up.
 
+A *job* is here the command of ``zkcoord run --slot`` with all its processes. This code runs in the *supervisor*, the
+process between ``run`` and the command.
+
 INT, TERM, HUP or QUIT stops a job if it comes from the terminal or from outside the job, while the command runs, and
-was not ignored before it came. There are three ways to learn of one:
+was not ignored before it came. There are three ways to learn of such a signal:
 
-- The supervisor passes it on for ``run``. A command that gets it directly, too, may exit first. So it counts until
-  ``run`` knows of the exit.
-- The supervisor gets it too, since systemd and ``pkill -f`` signal each process. With ``--let-finish``, only an
-  ancestor counts as its sender: another may have meant zkcoord alone.
-- The *witness* gets it, a process in the command's group, since a terminal signals only that group. So do ``timeout``
-  and ``kill 0`` within the job, so only the kernel and the ancestors count. The supervisor cannot be in that group,
-  which ``timeout -s KILL`` kills.
+- The supervisor passes it on for ``run``. A command that gets it directly, too, may exit first. So the signal counts
+  until ``run`` knows of the exit.
+- The supervisor gets it too, since systemd and ``pkill -f`` signal each process. With ``--let-finish``, it counts only
+  if an ancestor has sent it: another sender may have meant zkcoord alone.
+- The *witness* gets it. That is a process which is forked into the command's group, since a terminal signals only that
+  group. So do ``timeout`` and ``kill 0`` within the job, so only signals from the kernel and the ancestors count. The
+  supervisor itself cannot be in that group, which ``timeout -s KILL`` kills.
 
-Both processes block these signals, and poll for them. A handler may begin to ignore its signal, so each poll also reads
-what the job ignores, and a signal must be ignored at the polls before and after it.
+The supervisor and the witness block these signals, and poll for them. A handler may begin to ignore its signal, so each
+poll also reads which signals the job ignores. A signal counts as ignored only if it was at the polls before and after
+it.
 """
 
 import os
@@ -37,7 +41,9 @@ def forget_signals() -> None:
 
 class SignalClassifier:
     """
-    Judges the signals of one command. Create it in the supervisor, once the command has started.
+    Finds out whether a signal has stopped one command. Create it in the supervisor, once the command has started.
+
+    `command` is the command's process id, and `lets_finish` is the value of ``--let-finish``.
 
     Attributes:
         stopped_by: a signal that has stopped the command; None if there was none.
@@ -51,25 +57,34 @@ class SignalClassifier:
         self.is_listening: bool = True
         self._command = command
         self._supervisor = os.getpid()
-        self._above = {0, *ancestors(self._supervisor)}  # 0 is the kernel, which signals for the terminal
-        self._counts_strangers = not lets_finish
+        # The senders whose signals always count: the ancestors, and 0, the kernel, which signals for the terminal.
+        self._above = {0, *ancestors(self._supervisor)}
+        self._counts_strangers = not lets_finish  # whether other senders outside the job count, too
         self._group: int | None = None  # the only group that gets the signals too; None = the whole job does
-        self._ignored: frozenset[int] = frozenset()  # at the last poll
+        self._ignored: frozenset[int] = frozenset()  # the signals that the job ignored at the last poll
         self._dismissal: int | None = None  # the witness exits when this pipe is closed
 
     def on_forwarded(self, number: int, recipients: list[ProcessInfo]) -> None:
-        """Judge a signal that is passed on. `recipients` were read before that; there are none without ``/proc``."""
-        ignores = [one.ignores(number) for one in recipients if one.pid != self.witness]
+        """
+        Record that a signal which the supervisor passes on has stopped the job, unless all `recipients` ignore it.
+
+        `recipients` were read before the signal was sent. There are none without ``/proc``, and the signal counts.
+        """
+        ignores = [process.ignores(number) for process in recipients if process.pid != self.witness]
         if not (ignores and all(ignores)):
             self.stopped_by = number
 
     def on_late_signal(self, number: int) -> None:
-        """Judge a signal that ``run`` has got before it knew of the exit. Nothing shows what was ignored then."""
+        """
+        Record a signal that ``run`` got before it knew of the command's exit.
+
+        Each terminating signal counts, since nothing shows any more whether the command ignored it.
+        """
         if number in TERMINATING_SIGNALS:
             self.stopped_by = number
 
     def poll(self) -> None:
-        """Judge the signals that this process has got since the last call."""
+        """Consume the signals that this process has got since the last call, and set `stopped_by` if one counts."""
         if not self.is_listening:
             return
         if not _platform.IS_LINUX:  # No sender is known, but a terminal never sends TERM.
@@ -77,15 +92,16 @@ class SignalClassifier:
                 signal.sigpending() & TERMINATING_SIGNALS - {signal.SIGTERM}, default=self.stopped_by
             )
             return
-        # Read these first: if a handler has changed them, its signal is pending by now.
-        before = self._ignored
-        now = ignored_by_all(TERMINATING_SIGNALS, self._command, self._supervisor, self._group)
-        self._ignored = before if now is None else now
-        while got := _platform.pop_pending_signal(*TERMINATING_SIGNALS):
-            if got.si_signo not in before & self._ignored and self._counts(got.si_pid):
-                self.stopped_by = got.si_signo
+        # Read the ignored signals first: if a handler has changed them, its signal is pending by now.
+        ignored_before = self._ignored
+        ignored_now = ignored_by_all(TERMINATING_SIGNALS, self._command, self._supervisor, self._group)
+        self._ignored = ignored_before if ignored_now is None else ignored_now
+        while pending := _platform.pop_pending_signal(*TERMINATING_SIGNALS):
+            if pending.si_signo not in ignored_before & self._ignored and self._counts(pending.si_pid):
+                self.stopped_by = pending.si_signo
 
     def _counts(self, sender: int) -> bool:
+        """Return whether a signal from the process `sender` counts as coming from outside the job."""
         if sender in self._above:
             return True
         return self._counts_strangers and self._supervisor not in ancestors(sender)
@@ -93,7 +109,12 @@ class SignalClassifier:
     # --- the witness
 
     def start_witness(self, to_close: socket.socket) -> None:
-        """Raises `OSError` if no process is left, or the command has already left its group."""
+        """
+        Fork the witness, and move it into the command's group. The witness closes the socket `to_close`.
+
+        Its exit code is the signal that has stopped the job, or 0. Raises `OSError` if no process can be created, or
+        the command has already left its group.
+        """
         reader, self._dismissal = os.pipe()
         try:
             self.witness = os.fork()
@@ -109,12 +130,12 @@ class SignalClassifier:
         os.setpgid(self.witness, self._command)
 
     def _listen_in_group(self, dismissal: int) -> None:
+        """In the witness: poll until a signal has stopped the job, or the pipe `dismissal` is closed."""
         self._group = self._command
         self._counts_strangers = False
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        for number in (
-            () if _platform.IS_LINUX else TERMINATING_SIGNALS
-        ):  # only Linux keeps a signal that is ignored
+        # Only Linux keeps a blocked signal pending while it is ignored.
+        for number in () if _platform.IS_LINUX else TERMINATING_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         self.poll()
         is_dismissed = False
@@ -123,7 +144,12 @@ class SignalClassifier:
             self.poll()
 
     def on_child_exit(self, pid: int, status: int) -> None:
-        """Take the witness's verdict. Once the command has exited, poll again, and let the witness do so and exit."""
+        """
+        Handle the exit of a child of the supervisor, with the wait status `status`.
+
+        For the witness, record the signal that it has seen. For the command, poll once more, and make the witness poll
+        and exit.
+        """
         if pid == self.witness:
             self.stopped_by = os.WEXITSTATUS(status) or self.stopped_by
             self.witness = 0
