@@ -29,7 +29,7 @@ from zkcoord.recipes._jobs.zones import is_same_zone
 from zkcoord.znodes import Deadline
 
 
-def run_by_hand(job: CronJob, orders: dict[int, RunArguments], *, again: bool) -> int:
+def run_by_hand(job: CronJob, arguments_by_line: dict[int, RunArguments], *, again: bool) -> int:
     """
     Run a job for its last planned time, and return the exit code.
 
@@ -37,7 +37,7 @@ def run_by_hand(job: CronJob, orders: dict[int, RunArguments], *, again: bool) -
     that slot has ended.
     """
     slot = replace(_last_due(job.schedule), is_forced=again)
-    arguments = orders[job.line_at(slot.due).number]
+    arguments = arguments_by_line[job.line_at(slot.due).number]
     options = replace(arguments.options, attempts=1) if again else arguments.options
     lock_options = replace(arguments.lock_options, quiet=False)  # --quiet would hide why nothing has run
     with open(os.devnull, "rb") as empty:  # the stdin of each line of a crontab

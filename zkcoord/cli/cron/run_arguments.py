@@ -81,7 +81,7 @@ def run_arguments_for(
     parser: click.Command,
     job: CronJob,
     line: CrontabLine,
-    given: CliSettings,
+    cron_settings: CliSettings,
     catch_up: float | None = None,
     let_finish: bool = False,
 ) -> RunArguments:
@@ -97,7 +97,7 @@ def run_arguments_for(
     option_variables = {
         name: _native(line.variables[name]) for name in _variables_read_by(parser) if name in line.variables
     }
-    settings = replace(given, given=dict(given.given))
+    settings = replace(cron_settings, given=dict(cron_settings.given))
     try:
         with _environment(option_variables):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params

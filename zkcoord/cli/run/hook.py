@@ -23,8 +23,8 @@ _LOOK_S = 0.02
 def run_hook(
     line: str,
     variables: dict[str, str],
-    limit_s: float,
-    holding: LockHolder,
+    timeout_s: float,
+    lock_holder: LockHolder,
     streams: tuple[int, int],
     say: Callable[[str], None],
 ) -> None:
@@ -50,18 +50,18 @@ def run_hook(
     except (OSError, ValueError) as error:
         say(f"--on-end could not be started: {error}")
         return
-    deadline = clock.deadline_in(limit_s)
+    deadline = clock.deadline_in(timeout_s)
     stop_reason = None
     while stop_reason is None and hook.poll() is None:
         if not all(
             map(
-                holding.defers_signal,
-                TERMINATING_SIGNALS.intersection(holding.signal_waiter.wait(_LOOK_S)[0]),
+                lock_holder.defers_signal,
+                TERMINATING_SIGNALS.intersection(lock_holder.signal_waiter.wait(_LOOK_S)[0]),
             )
         ):
             stop_reason = "zkcoord got a signal"
         elif clock.now() >= deadline:
-            stop_reason = f"--on-end-timeout allows {limit_s:g} s"
+            stop_reason = f"--on-end-timeout allows {timeout_s:g} s"
     if stop_reason is not None:
         for number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(ProcessLookupError, PermissionError):
