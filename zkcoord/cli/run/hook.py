@@ -53,12 +53,8 @@ def run_hook(
     deadline = clock.deadline_in(timeout_s)
     stop_reason = None
     while stop_reason is None and hook.poll() is None:
-        if not all(
-            map(
-                lock_holder.defers_signal,
-                TERMINATING_SIGNALS.intersection(lock_holder.signal_waiter.wait(_LOOK_S)[0]),
-            )
-        ):
+        signals, _ = lock_holder.signal_waiter.wait(_LOOK_S)
+        if not all(map(lock_holder.defers_signal, TERMINATING_SIGNALS.intersection(signals))):
             stop_reason = "zkcoord got a signal"
         elif clock.now() >= deadline:
             stop_reason = f"--on-end-timeout allows {timeout_s:g} s"

@@ -57,6 +57,9 @@ _OPENING = re.compile(r"\$\{(?!\w+\})|\$['\[]|`|(?<=[^\s&|;(])\(")
 #: The maximum length of a label.
 _LENGTH = 60
 
+#: How many words of a command are examined. This limits the recursion, since `_name` calls itself for each starter.
+_MAX_WORDS = 500
+
 
 def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     """
@@ -70,8 +73,7 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
     if is_shell:
         words, is_whole = _shell_words(" ".join(command))
         words = _after_preparation(words)
-    # Limit the recursion, since `_name` calls itself for each starter.
-    words = words[:500]
+    words = words[:_MAX_WORDS]
     return os.path.basename(_name(words))[:_LENGTH] or (None if is_whole else "sh")
 
 
@@ -106,7 +108,7 @@ def _shell_words(line: str) -> tuple[list[str], bool]:
 def _after_preparation(words: list[str]) -> list[str]:
     """Return the words of a shell line from its first command that does some work; all words if there is none."""
     starts = [0, *(index + 1 for index, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
-    return words[next((index for index in starts if _does_work(words[index : index + 500])), 0) :]
+    return words[next((index for index in starts if _does_work(words[index : index + _MAX_WORDS])), 0) :]
 
 
 def _does_work(words: list[str]) -> bool:
