@@ -95,7 +95,6 @@ class MemoryParticipantBackend:
         return 256
 
     def read(self, connection: MemoryConnection, name: str) -> ParticipantsSnapshot:
-        """Return what the path has now."""
         with _request(connection, "look"):
             return _snapshot(connection.store, name)
 
@@ -114,7 +113,7 @@ class MemoryParticipantBackend:
     def descriptions(
         self, connection: MemoryConnection, name: str, owners: Sequence[str]
     ) -> Mapping[str, bytes]:
-        """Return the descriptions of all members by id, which include those that `owners` have."""
+        """Return the descriptions of all members by id, not only of `owners`."""
         with _request(connection, "descriptions"):
             return {**connection.store.lock_state(name).descriptions}
 
@@ -125,9 +124,7 @@ class MemoryParticipantBackend:
 
 @contextmanager
 def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
-    """
-    Run the ``with`` block as one atomic request, and then tell the connection's pool that it has got a reply.
-    """
+    """Run the ``with`` block as one atomic request, and then report the reply to the pool."""
     with connection.store.atomic_operation(connection, kind):
         yield
     connection.on_reply()
@@ -141,10 +138,7 @@ def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:
 
 
 def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
-    """
-    Return the owner and data of the path's holder, with the store's time; an empty snapshot if the path is
-    free.
-    """
+    """Return the holder's owner and data, with the store's time; an empty snapshot for a free path."""
     holder = store.lock_state(name).holder
     return (
         ParticipantsSnapshot(holder.owner, holder.data.decode(), int(store.wall() * 1e6))
@@ -171,9 +165,7 @@ def _made(store: MemoryStore, name: str, edit: ParticipantEdit, span_us: int) ->
 
 
 def _save(store: MemoryStore, name: str, text: str, span_us: int) -> ParticipantsSnapshot:
-    """
-    Store `text` as the path's list, and return the new snapshot. This never shortens the list's lifetime.
-    """
+    """Store `text` as the path's list, and return the new snapshot. Never shortens its lifetime."""
     state = store.lock_state(name)
     expires_at = clock.now() + span_us / 1e6
     state.holder = OwnerEntry(

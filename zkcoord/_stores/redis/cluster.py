@@ -62,19 +62,13 @@ class ClusterNodes:
         return min(self._failures.copy().items(), key=lambda item: item[1])[0]
 
     def add(self, host: str, port: int) -> Address:
-        """
-        Register a node by the address that the cluster reports. Return the address at which this client
-        reaches it.
-        """
+        """Register a node by the address that the cluster reports. Return how this client reaches it."""
         address = self._remap((host, port)) if self._remap else (host, port)
         self._failures.setdefault(address, 0)
         return address
 
     def mark_failed(self, address: Address | None) -> None:
-        """
-        Make a node a suspect under all its addresses, and prefer other nodes: one of them may have taken
-        over.
-        """
+        """Make a node a suspect under all its addresses, and prefer others: one may have taken over."""
         address = self.aliases.get(address, address)
         for failed_address in [
             *(alias for alias, node in self.aliases.copy().items() if node == address),
@@ -117,7 +111,7 @@ class ClusterConnection:
         current: the connection of redis-py that was used last.
         zkcoord_batch: the running batch, in which several operations share round trips; None if there is
             none.
-        zkcoord_on_answer: is called after each reply, to give the operation more time.
+        zkcoord_on_answer: an operation with several requests calls it after each reply, to get more time.
     """
 
     zkcoord_batch: object = None
@@ -276,7 +270,6 @@ class ClusterConnection:
             return error
 
     def disconnect(self) -> None:
-        """Close all connections."""
         for connection in self._open.values():
             connection.disconnect()
 

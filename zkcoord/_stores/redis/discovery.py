@@ -51,10 +51,7 @@ def with_own_sentinels(pool: Any) -> Any:
 
 
 class _Sentinels:
-    """
-    Replaces the user's ``Sentinel`` object, whose list of clients it reads again for each search.
-    Thread-safe.
-    """
+    """Replaces the user's ``Sentinel``, whose clients it lists anew for each search. Thread-safe."""
 
     def __init__(self, users_sentinel: Any) -> None:
         self._theirs = users_sentinel
@@ -73,14 +70,10 @@ class _Sentinels:
         return master
 
     def discover_slaves(self, service_name: str) -> Any:
-        """Ask the sentinels for the addresses of the master's replicas."""
         return self._search().discover_slaves(service_name)
 
     def _copy_of(self, client: Any) -> Any:
-        """
-        Return the copy of one of the user's clients. A new copy is made if the client's settings have
-        changed.
-        """
+        """Return the copy of one of the user's clients; a new one if its settings have changed."""
         key = settings_of(client).key
         cached = _copies.get(client)
         if cached is None or cached[0] != key:

@@ -61,10 +61,7 @@ class MasterWatch:
             raise ConnectionError("the sentinels have named another master")
 
     def refresh(self, allowed_s: float) -> None:
-        """
-        Start a lookup unless the last one is fresh, and wait briefly for it. `allowed_s` is the renewal's
-        timeout.
-        """
+        """Start a lookup unless the last one is fresh, and wait briefly for it. The renewal has `allowed_s`."""
         if clock.now() >= self._asked_at + _FRESH_S:
             self._ask()
         self._answered.wait(self._asked_at + min(_WAIT_S, allowed_s * _WAIT_SHARE) - clock.now())

@@ -146,7 +146,7 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
 
 
 def _of_kind(lock_key: str, kind: str) -> str:
-    """Return a lock's key of another kind, given its own key."""
+    """Return a lock's key of another kind, given its own key. Here, `kind` lacks its colon."""
     return lock_key.replace("zkcoord:", f"zkcoord:{kind}:", 1)
 
 

@@ -56,9 +56,7 @@ def loop_connection_of(
 
 
 class RedisLoopConnection:
-    """
-    A connection while an event loop has borrowed it. No method waits. One thread at a time may call them.
-    """
+    """A connection that an event loop has borrowed. No method waits. For one thread at a time."""
 
     _reader: _SocketWatcher | None = None  # None outside a loan
 
@@ -77,8 +75,9 @@ class RedisLoopConnection:
 
     def open(self, loop: AbstractEventLoop, on_readable: Callable[[], None]) -> bool:
         """
-        Begin the loan: have `loop` call `on_readable` when replies arrive. Return False if the loop cannot be
-        used.
+        Begin the loan: have `loop` call `on_readable` when replies arrive.
+
+        Return False if the loop cannot watch the socket, or the server is refusing grants for lack of memory.
         """
         if (eviction := self._connection.zkcoord_eviction) is not None and eviction.is_refusing:
             return False  # on this path, each refusal for lack of memory would cost the connection
@@ -101,9 +100,7 @@ class RedisLoopConnection:
         self._send(self._call_of(self._connection, question), tag, "EVALSHA")
 
     def _send(self, call: ScriptRequest, tag: object, command: str) -> None:
-        """
-        Queue a call for the next `flush`, and remember it for its reply. `command` is "EVAL" or "EVALSHA".
-        """
+        """Queue a call for the next `flush`. `command` is "EVAL" or "EVALSHA"."""
         self._calls.append((call, tag))
         self._unsent.append(call.packed(self._connection, command))
 
@@ -126,7 +123,7 @@ class RedisLoopConnection:
             try:
                 reply = self._connection.read_response(disconnect_on_error=False)
             except self._errors.NoScriptError as error:
-                error.__traceback__ = None  # so that the error keeps no frame's variables alive
+                error.__traceback__ = None  # so that no cycle keeps the callers' variables alive
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
                 if isinstance(error.__context__, _WOULD_WAIT):
@@ -137,9 +134,7 @@ class RedisLoopConnection:
                 return tag, call.parse_reply(reply)
 
     def close(self) -> None:
-        """
-        End the loan, and make the socket block again. Safe to call twice, and if the connection is broken.
-        """
+        """End the loan, and make the socket block again. Safe to call twice, or on a broken connection."""
         watcher, self._reader = self._reader, None
         if watcher is not None:
             watcher.on_readable = None

@@ -4,7 +4,7 @@
 The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The
 scripts only append an *entry* to that text, or replace parts of it; clients decide who holds the lock. In a
 new entry, the scripts replace placeholders by a new fencing token, and by an expiry. The *span* is the time
-until that expiry.
+until that expiry; a write keeps the keys for at least that long.
 
 All scripts get three keys. For the lock ``/a``, they are:
 
@@ -12,7 +12,7 @@ All scripts get three keys. For the lock ``/a``, they are:
 2. ``zkcoord:token:/a``: the last token
 3. ``zkcoord:members:/a``: a hash with the description of each member, by id
 
-All three expire with the last lease.
+All three expire with the last lease, or much later if `resize` has set a semaphore's limit.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -183,7 +183,6 @@ class RedisParticipantBackend:
         return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
 
     def max_edits(self, connection: Any) -> int:
-        """Return how many edits one `apply_edits` may have."""
         return 256  # the server serves nobody else while a script runs
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
@@ -204,9 +203,7 @@ class RedisParticipantBackend:
 
 
 def _lines(connection: Any, notified: Mapping[str, int]) -> str:
-    """
-    Return the argument for `_NOTIFY` that sends each waiter its id and token, on the channel of its process.
-    """
+    """Return the argument for `_NOTIFY` that sends each waiter its id and token."""
     return "\n".join(
         f"{namespace(connection)}wake:{owner[:CHANNEL_CHARS]} {owner} {notified[owner]}" for owner in notified
     )
@@ -224,10 +221,7 @@ def _snapshot(reply: bytes) -> ParticipantsSnapshot:
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
-    """
-    Run a script with a lock's three keys, and return its reply. Each reply gives the running operation more
-    time.
-    """
+    """Run a script with a lock's three keys, and return its reply, which gives the operation more time."""
     reply = on_node(connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values))
     connection.zkcoord_on_answer()
     return reply

@@ -5,12 +5,11 @@ redis-py has no such URL, so other libraries invented three::
 
     redis+sentinel://:password@s1:26379,s2:26379/mymaster/0          Prefect, Redis-Sentinel-Url
     redis-sentinel://:password@s1:26379,s2:26379/0#mymaster          Lettuce
-    sentinel://:password@s1:26379/0;sentinel://:password@s2:26379/0  Celery, which has the name in another
-    setting
+    sentinel://:password@s1:26379/0;sentinel://:password@s2:26379/0  Celery
 
-In each, the password is the master's. Options that begin with ``sentinel_`` are for the sentinels. This
-module takes *clean* URLs, in which `urls.clean` has changed the scheme to ``redis+sentinel`` or
-``rediss+sentinel``.
+Celery has the master's name in another setting, so add it, as with ``?master_name=``. In each form, the
+password is the master's. Options that begin with ``sentinel_`` are for the sentinels. This module takes
+*clean* URLs, in which `urls.clean` has changed the scheme to ``redis+sentinel`` or ``rediss+sentinel``.
 """
 
 import re

@@ -67,7 +67,6 @@ class LeaseGroupMember(PersistentEntry):
         self._change: asyncio.Task[Exception | None] | None = None  # the newest run of `_replace`
 
     def _timeout_error(self) -> ZkCoordError:
-        """Return the error for a caller whose timeout has passed."""
         return no_reply_error(self._server.hosts)
 
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:

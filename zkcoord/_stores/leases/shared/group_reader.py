@@ -37,9 +37,7 @@ _RULE = READ["curator"]
 
 
 class ListedMember(NamedTuple):
-    """
-    A member of a group. `token` is that of its first reader, and `change_token` that of its newest reader.
-    """
+    """A member. `token` is that of its first reader, and `change_token` that of its newest."""
 
     data: str
     token: int
@@ -70,9 +68,7 @@ class GroupSnapshot(NamedTuple):
 
 
 def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
-    """
-    Describe the read lock whose grant lists a member. `token` is the member's token, or 0 if it is joining.
-    """
+    """Describe the read lock whose grant lists a member. `token` is the member's, or 0 to join."""
     spec = common_spec(path, _RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
     spec.label = data or None  # may be longer than a user's label
     return spec
@@ -122,10 +118,7 @@ class GroupReader:
         )
 
     def _readers(self, backend: ParticipantBackend, connection: object) -> dict[str, Participant]:
-        """
-        Return the readers by id, without expired and broken ones. Raises if another kind of lock uses the
-        path.
-        """
+        """Return the live, unbroken readers by id. Raises if another kind of lock uses the path."""
         participants = Participants(self._path, backend.read(connection, self._path))
         if error := participants.conflict_error(_RULE):
             raise error
@@ -142,10 +135,7 @@ class GroupReader:
         readers: dict[str, Participant],
         descriptions: dict[str, tuple[str, str]],
     ) -> set[str]:
-        """
-        Read the descriptions that `descriptions` lacks, and add them. Return the ids of readers that have
-        none.
-        """
+        """Add the missing `descriptions` from the store. Return the ids of readers that have none."""
         if new_ids := [reader_id for reader_id in readers if reader_id not in descriptions]:
             for reader_id, data in backend.descriptions(connection, self._path, new_ids).items():
                 if data:  # on Redis, a missing one is empty

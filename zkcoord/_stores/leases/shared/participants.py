@@ -104,10 +104,7 @@ def demand_of(rule: Rule) -> str:
 
 
 def join_pattern_of(rule: Rule) -> str:
-    """
-    Return a string that occurs only in the lists that a member with this rule may join: same kind, same
-    limit.
-    """
+    """Return a string that occurs only in lists of the kind and limit that this rule may join."""
     if not rule.weight:
         return _READ_WRITE
     return _SEMAPHORE if rule.limit is None else f'{_SEMAPHORE}"permits":{rule.limit},'
@@ -125,10 +122,7 @@ def header_of(rule: Rule, *, is_kept: bool = False) -> str:
 
 
 def limit_text(limit: int, is_kept: bool) -> str:
-    """
-    Return the part of a header that has the limit, and says whether it outlasts the members. `resize`
-    replaces it.
-    """
+    """Return the part of a header that `resize` replaces: the limit, and whether it is persistent."""
     return f'"permits":{limit},"kept":{"true" if is_kept else "false"},'
 
 
@@ -185,7 +179,6 @@ class Participants:
             self.has_persistent_limit = is_kept
 
     def find(self, owner: str) -> Participant | None:
-        """Return the member with this id; None if there is none."""
         for member in self.members:
             if member.owner == owner:
                 return member
@@ -214,18 +207,13 @@ class Participants:
         return member in granted_participants(others, self.limit)
 
     def would_grant(self, demand: str, ignored_owner: str = "") -> bool:
-        """
-        Return whether a new member with this demand would be granted at once, ignoring the member with the id
-        `ignored_owner`.
-        """
+        """Return whether a new member would be granted at once, ignoring the member `ignored_owner`."""
         newcomer = Participant("", demand, JOINED, 0, 0, 0)
         others = [member for member in self.members if member.owner != ignored_owner]
         return newcomer in granted_participants([*others, newcomer], self.limit)
 
     def holders(self) -> set[str]:
-        """
-        Return the ids of the members that hold the lock or may hold it, even above a limit that has shrunk.
-        """
+        """Return the ids of the members that hold the lock or may hold it, even above a shrunk limit."""
         marked_holders = {member.owner for member in self.members if member.state != JOINED}
         return marked_holders | {member.owner for member in granted_participants(self.members, self.limit)}
 
@@ -257,10 +245,7 @@ class Participants:
         return expired
 
     def conflict_error(self, rule: Rule) -> ZkCoordError | None:
-        """
-        Return the error if the path has another kind of lock than `rule` is for, or an unknown format; else
-        None.
-        """
+        """Return an error if the path has another kind of lock than `rule` needs, or an unknown format."""
         owner = self.snapshot.owner
         text = self.snapshot.text
         if owner == RESERVED_OWNER:

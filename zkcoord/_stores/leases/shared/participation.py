@@ -46,7 +46,7 @@ WAITER_REFRESH_S = 1.0
 #: Seconds until the next attempt while a transaction blocks the path.
 _SOON_S = 0.05
 
-#: The maximum number of replies that one `Participation.acquire` examines before it tells its caller to try
+#: The maximum number of replies that one `Participation.acquire` examines before it has its caller try
 #: again. Usually the first reply decides.
 _ROUNDS = 6
 
@@ -61,9 +61,7 @@ class QueuedReply(BusyReply):
 
 @dataclass(unsafe_hash=True)
 class RefusedReply(BusyReply):
-    """
-    The reply to an acquire if waiting would not help. It is no exception, since the connection is sound.
-    """
+    """The reply if waiting would not help. It is no exception, since the connection is sound."""
 
     error: ZkCoordError | None = None  # None if the reason is that the paired member is gone
 
@@ -261,10 +259,7 @@ class Participation:
         return BusyReply(WAITER_REFRESH_S)
 
     def _note(self, is_wanted: Callable[[], bool], participants: Participants) -> Participants:
-        """
-        Remember a list as the last one seen, and return it. Raises `_SupersededError` if this call is
-        superseded.
-        """
+        """Remember and return the list last seen. Raises `_SupersededError` if this call is superseded."""
         if not is_wanted():
             raise _SupersededError
         self._seen = participants
@@ -381,9 +376,7 @@ class Participation:
         return bool(renew_participants(connection, [self], lease_s))
 
     def release(self, connection: object, name: str, owner: str, is_overdue: bool = False) -> bool:
-        """
-        Leave the queue, as a holder or as a waiter. Return whether this call has removed the member's entry.
-        """
+        """Leave the queue, as a holder or waiter. Return whether this call has removed the entry."""
         return self._leave(connection, _always)
 
     def _leave(self, connection: object, is_wanted: Callable[[], bool]) -> bool:
@@ -446,5 +439,4 @@ def _is_held(member: Participant | None) -> bool:
 
 
 def _us(seconds: float) -> int:
-    """Convert seconds to microseconds."""
     return int(seconds * 1_000_000)

@@ -83,7 +83,6 @@ class StoredParticipants:
         return participants
 
     def read(self, connection: object) -> Participants:
-        """Return what the store has at the path now."""
         return self._seen(self.participant_backend.read(connection, self.path))
 
     def join(
@@ -183,18 +182,13 @@ class StoredParticipants:
     def remove_expired(
         self, connection: object, participants: Participants, except_owner: str = ""
     ) -> Participants:
-        """
-        Remove expired members, except the member with the id `except_owner`, and delete an unused list. Return the new
-        list.
-        """
+        """Remove expired members other than `except_owner`, and an unused list. Return the new list."""
         while (expired := participants.expired_members(except_owner)) or participants.is_unused:
             participants = self.remove(connection, participants, expired)
         return participants
 
     def _notify(self, connection: object, waiters: Iterable[tuple[str, int]]) -> None:
-        """
-        Wake waiters, given as (id, token): those of this process directly, and all others through the store.
-        """
+        """Wake waiters, given as (id, token): those of this process directly, others through the store."""
         remote_tokens = {}
         for owner, token in waiters:
             if local_waiter := self._waiters.by_id.get(owner):
@@ -262,10 +256,7 @@ class StoredParticipants:
             )
 
     def _create(self, connection: object, limit: int) -> Participants:
-        """
-        Store a list with a persistent limit and no members, unless the path is in use. Return what is there
-        then.
-        """
+        """Store an empty list with a persistent limit, unless the path is in use. Return what is there."""
         empty_entry = ParticipantEdit(os.urandom(16).hex(), "")
         header = header_of(semaphore_rule(1, limit), is_kept=True)
         return self.join(connection, empty_entry, KEPT_US, semaphore_rule(1, None), header)
@@ -300,9 +291,7 @@ class StoredParticipants:
 
 
 def stored_participants_at(renewer: Renewer, path: str) -> StoredParticipants:
-    """
-    Return the operations on a path's list. Raises `ConfigError` if the store has only plain locks (Redlock).
-    """
+    """Return the operations on a path's list. Raises `ConfigError` for Redlock, which has none."""
     return StoredParticipants(renewer.participant_backend, renewer.waiters, path, renewer.store.key)
 
 
@@ -350,5 +339,4 @@ def _admitted(
 
 
 def _with_state(member: Participant, state: str) -> ParticipantEdit:
-    """Return the edit that changes only the state of a member."""
     return ParticipantEdit(member.owner, member.text, member._replace(state=state).text)
