@@ -3,8 +3,9 @@ The decorator `locked` for generators: they hold the lock from their first step 
 
 A *step* is one run of the generator, up to its next ``yield``. The steps may run on different threads or
 tasks, so the lock's owner is the generator itself, as a `GeneratorOwner`. That owner *joins* the thread or
-task that runs a step, so that the code in the step can re-enter the lock, and *leaves* it afterwards. The
-*consumer* is the code that takes the generator's values. A *grant* is what acquiring the lock returns.
+task that runs a step, so that the code in the step can re-enter the lock. It *leaves* a thread after each
+step, but a task only when another task runs a step, or the generator ends. The *consumer* is the code that
+takes the generator's values. A *grant* is what acquiring the lock returns.
 """
 
 import inspect

@@ -123,7 +123,10 @@ class ZkReservationStore(ZkStore):
 
     def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
         """
-        Delete a record if it still has the version that was read. Return the server's time in ms; else None."""
+        Delete a record if it still has the version that was read, and return the server's time in ms.
+
+        Return None if the record has changed or is gone.
+        """
 
         def write(writes: TransactionRequest) -> None:
             writes.set_data(path, b"", found.version)  # checks the version, and its result shows the time
@@ -138,7 +141,7 @@ class ZkReservationStore(ZkStore):
 
     def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
         """
-        Return the name of the znode that holds the queue lock, if it is a call for the name `holder`; else None.
+        Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
         """
         head = next(iter(ordered_members(self.children(self._path, limit))), None)
         (head_record,) = self.read([join(self._path, head)], limit) if head else [None]

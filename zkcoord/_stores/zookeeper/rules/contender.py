@@ -646,7 +646,7 @@ class Contender:
         return commands
 
     def _is_own(self, name: str, queues: Sequence[PathQueue]) -> bool:
-        """Return whether `name` is this acquire's member in one of `queues`. Only in QUEUED and CONFIRMING."""
+        """Return whether `name` is this acquire's member in one of `queues`. False unless QUEUED or CONFIRMING."""
         return self.phase in (Phase.QUEUED, Phase.CONFIRMING) and any(
             queue.node is not None and queue.node.name == name for queue in queues
         )
@@ -670,7 +670,7 @@ class Contender:
         return [m.Withdraw(self._prefix, self.nodes, index, blockers[:_MOST_CHECKED])]
 
     def _withdrawn(self, event: m.Withdrawn) -> list[m.Command]:
-        """End as busy if the conditional delete has succeeded. Otherwise a blocker has gone: list again."""
+        """End as busy if the conditional delete has succeeded. Else a blocker or own member is gone: list again."""
         if event.prefix != self._prefix or self.phase is not Phase.WITHDRAWING:
             return []
         if not event.is_done:

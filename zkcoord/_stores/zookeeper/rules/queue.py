@@ -329,7 +329,8 @@ def _is_conflict(name: str, own_number: str, rule: Rule) -> bool:
     """
     Return whether a child that is no valid member of this queue is a conflict for the member with `own_number`.
 
-    It is if it is some other lock's member, or if Curator could sort it ahead of that member.
+    It is if it is some other lock's member, or if the dialect is Curator's, and Curator could sort it ahead of
+    that member.
     """
     if parse(name) is not None:
         return True  # of another library or kind, or with an overflowed number
