@@ -48,7 +48,7 @@ _DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
 _FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
 
-#: Share of the server's connections from which on they count as nearly used up.
+#: Share of the server's connections above which they count as nearly used up.
 _FULL = 0.8
 
 #: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.

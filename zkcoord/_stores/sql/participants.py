@@ -308,7 +308,8 @@ class SqlParticipantBackend:
             _run(connection, "close_and_untell" if is_combined else "close", name, values, len(owners))
         )
         if not is_closed and not owners:
-            # ``close`` also fails if the clock has not passed the row's token yet.
+            # ``close`` also fails if the clock has not passed the row's token yet. So try again after a tick, and then
+            # free the row without deleting it.
             clock.sleep(_TICK_S)
             return any(
                 _has_changed(_run(connection, statement, name, values)) for statement in ("close", "vacate")
