@@ -1,13 +1,11 @@
 """
-Limits how many acquires join their queues at the same time: among one event loop's tasks, or one lock's
-threads.
+Limits how many acquires join their queues at the same time: among one event loop's tasks, or one lock's threads.
 
-An acquire is *joining* until it has created its znode in the lock's queue and watches the one ahead, or has
-ended. It needs a `JoinPermit` for that time.
+An acquire is *joining* until it has created its znode in the lock's queue and watches the one ahead, or has ended. For
+that time, a task always needs a `JoinPermit`, and a thread if its session has many acquires.
 
-Each thread that waits for the GIL wakes up every 5 ms. With hundreds of them the process does little else,
-and the session's service thread, which sends the heartbeats, hardly runs. A thread that waits for a permit
-costs nothing.
+Each thread that waits for the GIL wakes up every 5 ms. With hundreds of them the process does little else, and the
+session's service thread, which sends the heartbeats, hardly runs. A thread that waits for a permit costs nothing.
 """
 
 from collections.abc import Callable
@@ -37,7 +35,7 @@ class LocalContenders(dict["JoinPermit", None]):
 
     Attributes:
         is_queue_long: whether the queue is so long that the acquires share their requests to list it.
-        position: how many members were ahead of one of the acquires when it joined.
+        position: how many blocking members were ahead of one of the acquires when it joined.
         has_moved: whether an acquire was granted since a waiter last listed. The next list is then probably a
             *handover*: that of the waiter which gets the lock next.
         uncached_lists_left: how many more lists bypass the session's cache of the queue, which was often

@@ -2,7 +2,7 @@
 Keeps a program from waiting for a lock that it has lost itself, and that it still blocks.
 
 A *hold* is a lock that an owner has acquired, and its *members* are its znodes in the lock's queue. The
-*critical section* is the code that runs under the lock. A lost hold is *retained*: it keeps its members until
+*critical section* is the code that runs under the lock. A lost hold may be *retained*: it keeps its members until
 its critical section ends, so that no other client enters meanwhile.
 
 A critical section may react to the loss by acquiring the lock again. If that acquire finds members ahead, the

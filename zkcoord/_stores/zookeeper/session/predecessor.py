@@ -2,8 +2,8 @@
 Watches the members ahead of a waiting acquire, and detects waits that would never end.
 
 A *member* is the znode of one holder or waiter in a lock's queue, and the *predecessor* is the member ahead
-that the acquire watches. A *hold* is a lock that an owner, a thread or task, has acquired. The acquire's own
-members are watched too, in case another client deletes them.
+that the acquire watches. A *hold* is a lock that an owner has acquired. The acquire's own members are watched too, in
+case another client deletes them.
 
 A wait would never end behind a task whose event loop the waiting thread blocks, behind the same owner's hold
 through another client, behind a lost hold whose code waits for this acquire, or behind an *orphan*: a member
@@ -78,8 +78,7 @@ class PredecessorWatcher:
     @property
     def cause(self) -> str:
         """
-        A sentence that names the process at the head of the queue; empty unless its member was the last one
-        read.
+        A sentence that names the process of the oldest blocking member; empty unless that member was the last one read.
         """
         name, data = self._nearest or ("", b"")
         if name != self._contender.head or not (process := describe_process(data)):

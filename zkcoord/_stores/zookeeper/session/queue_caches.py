@@ -135,7 +135,8 @@ class _CachedQueue:
         self._tables = state
         self._directory = directory
         self._has_limit = has_limit  # whether the lock is a semaphore
-        self._connections = session.connection_count  # of the cache and its watches
+        # The number of the connection to which the cache and its watches belong.
+        self._connections = session.connection_count
         self._mirror: QueueCache | None = None
         self._watched: dict[str, WatchCallback] = {}  # by the names of the watched members
         self._round: list[ListRequest] = []  # the requests of the running round, in the queue's order

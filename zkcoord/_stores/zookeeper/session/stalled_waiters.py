@@ -70,8 +70,9 @@ class StalledWaiterCheck:
 
     def _look(self, moment: float) -> float | None:
         """
-        Request the stat of each semaphore with such waiters. Return the time of the next check; None if there
-        are none.
+        Request the stat of each semaphore in which a waiter of this session relies on the waiter ahead.
+
+        Return the time of the next check; None if there is no such waiter.
         """
         self.is_running = False  # before the table is read, so that a later waiter calls `begin`
         limits = {
