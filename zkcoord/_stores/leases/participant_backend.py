@@ -124,12 +124,13 @@ class ParticipantBackend(Protocol):
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         """
-        Free the path if its list is exactly `text`, and delete the descriptions of `owners`. Return whether
-        it was freed.
+        Free the path if its list is exactly `text`, and delete the descriptions of its participants, `owners`.
+
+        Return whether the path was freed. A store may also decline, such as for too many participants.
         """
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
-        """Return the descriptions of participants by owner, as far as they exist."""
+        """Return the descriptions of participants by owner. A missing description is left out, or is empty."""
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
         """
