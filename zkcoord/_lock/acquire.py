@@ -14,7 +14,7 @@ An acquire first looks up its keys in the client's `OwnerTable`:
 - Otherwise it registers itself under the keys, and the store's subclass of `BaseAcquire` joins the lock's
   queue.
 
-A database transaction that has written under a lock *keeps* that lock until it ends, even after the program
+A database transaction that has written under a lock can *keep* that lock until it ends, even after the program
 has released it.
 
 Methods that return a `Procedure` are generators, which yield whenever they wait. So both threads and tasks

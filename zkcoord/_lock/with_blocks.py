@@ -207,7 +207,7 @@ def _of_callers(blocks: list[WithBlock], runner: object, frame: FrameType | None
     shared_carriers = {block: _in_both(carriers, block.carriers) for block in blocks}
     max_shared = max(map(len, shared_carriers.values()), default=0)
     if not max_shared:
-        # A generator exits its own blocks.
+        # The ``with`` statements of generators come last, since a generator exits those itself.
         return sorted(runners_blocks, key=lambda block: block.is_in_generator)
     related = [block for block in blocks if len(shared_carriers[block]) == max_shared]
     if runners_related := [block for block in related if block.entered_by == runner]:
