@@ -52,7 +52,7 @@ _AGAIN_S = 0.1
 #: Seconds between two checks whether an earlier cleanup is done.
 _POLL_S = 0.005
 
-#: The longest timer: a day, since some event loops reject much longer ones.
+#: The longest timer, in seconds. If the task is not overdue when it fires, another timer is set.
 _MAX_TIMER_S = 86_400.0
 
 #: For each task, its blocks on which `end` has been called, and `close` not yet.
@@ -151,10 +151,10 @@ class CancellableBlock:
 
     def _has_reported(self, error: GrantLostError) -> bool:
         """
-        Return whether `error` was raised within the block, as opposed to before it. For subclasses to
-        override.
+        Return whether the code that handles `error` counts as this block's cleanup: here, always.
 
-        A block can also begin in the ``except`` of an earlier `GrantLostError`, which is not its cleanup.
+        A subclass can tell its own error from others. A block can also begin in the ``except`` of an earlier
+        `GrantLostError`, which is not its cleanup.
         """
         return True
 
@@ -180,9 +180,8 @@ class CancellableBlock:
             return
         if not self._requests:
             seen_earlier, self._seen = self._seen, self._task.cancelling()
-            if (
-                self._seen > seen_earlier
-            ):  # Another cancellation may be on its way: let the block see it first.
+            if self._seen > seen_earlier:
+                # Another cancellation may be on its way: let the block see it first.
                 self._timer = loop.call_soon(self._go_on)
                 return
             if self._is_cleaning_up():

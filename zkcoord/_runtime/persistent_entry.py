@@ -67,7 +67,7 @@ class PersistentEntry(ABC):
         self.ended: str | None = None
         self._pid = 0  # the process that keeps the entry; 0 before the first request
         self._task: asyncio.Task[None] | None = None
-        self._refused: Exception | None = None  # the error that has kept the entry from being created so far
+        self._refused: Exception | None = None  # the error that has blocked the newest request so far
 
     @property
     def data(self) -> bytes | None:

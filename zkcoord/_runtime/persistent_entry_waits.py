@@ -13,8 +13,11 @@ def request_state(
     Have `entry` kept with `data`, or deleted if `data` is None, and wait for the first result.
 
     With `is_change`, nothing happens unless the entry is still kept. After a delete, the result says whether
-    the entry existed. At the deadline, this raises the error that has blocked the request so far, or else a
-    timeout error. The entry then keeps trying in the background.
+    the entry existed.
+
+    If the first result is an error, this raises it. At the deadline, it raises the error that has blocked the
+    request so far, or else a timeout error. In both cases, the entry keeps trying in the background, unless
+    its client is closed.
     """
     future = entry._request_state(data, is_change=is_change)
     finished = OneShotEvent()

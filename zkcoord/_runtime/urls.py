@@ -78,9 +78,8 @@ def clean(text: str) -> str:
             "client", re.sub(r"#(?=\S.*\.\w+(\?|\Z))", "", text if text.startswith("sqlite") else bare)
         )
         return f"{scheme}://{after_scheme}"
-    after_scheme = trim(
-        re.sub(r"\s+#([^@]*|\s[^/]*)$", "", after_scheme)
-    )  # a comment, not a part of the password
+    # Remove a comment, but not a "#" that is a part of the password.
+    after_scheme = trim(re.sub(r"\s+#([^@]*|\s[^/]*)$", "", after_scheme))
     if stray := describe_stray_characters(re.sub(r"^.*@|password=[^&]*", "", after_scheme)):
         raise ConfigError(f"client is a URL that has {stray}: remove it")
     return f"{scheme}://{after_scheme}"
