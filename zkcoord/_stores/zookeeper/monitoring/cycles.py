@@ -177,7 +177,7 @@ class StuckActors:
         """
         Give each scan its freed weight back, and advance it until it pauses or has no waiters left.
 
-        A wait whose whole prefix is passed without a pause is not blocked by that prefix. An actor without blocking
+        A prefix stops blocking its wait once the scan has passed all of it and is not paused. An actor without blocking
         prefixes is removed, which may resume further scans.
         """
         while pending:

@@ -118,9 +118,8 @@ def _kazoo_semaphores(
     ):
         path = lock_path.removesuffix(KAZOO_SEMAPHORE_LOCK_SUFFIX)
         waiter_names = reply_if_readable(reply, deadline, lock_path)
-        if (
-            waiter_names is None
-        ):  # `zkcoord gc` may have deleted it: then the limit in the data is the only sign
+        # `zkcoord gc` may have deleted the lock. Then the limit in the data is the only sign of a semaphore.
+        if waiter_names is None:
             node = reply_if_readable(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():
                 continue

@@ -80,8 +80,8 @@ class PersistentZnode(PersistentEntry):
         self.is_ephemeral: bool = ephemeral
         self._takes_over = takes_over
         self._record = record
-        # A recipe that recognizes its own data can set this. It returns whether an earlier instance may have written
-        # this data. Other data is protected from a takeover by `check_not_foreign`.
+        # A recipe can set this to a function that returns whether data is in the recipe's own format. A takeover then
+        # replaces only such data, or data that `check_not_foreign` accepts.
         self._may_replace: Callable[[bytes], bool] | None = None
         self._sent: set[bytes] = set()  # data of creates that may have been applied but were not seen yet
         self._written: set[bytes] = set()  # the data that the znode can have unless another client edits it
@@ -122,7 +122,8 @@ class PersistentZnode(PersistentEntry):
         cancels it.
 
         `done` gets the first outcome for the waiting caller: True once the znode has the data, whether the znode
-        existed after a delete, or an error. After an error, this keeps trying, unless the client is closed.
+        existed after a delete, or an error. An outage and `AlreadyHeldError` are no outcomes, so the caller keeps
+        waiting. After an error, this keeps trying, unless the client is closed.
         """
         tries = 0
         logged_text = ""
