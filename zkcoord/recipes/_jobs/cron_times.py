@@ -74,11 +74,10 @@ def _readings(zone: tzinfo, moment: float) -> list[datetime]:
 
 def _times(wall_time: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
     """
-    Return when an expression runs for one of its times on the wall clock: at none, one or two times since
-    1970.
+    Return when an expression runs for one of its times on the wall clock: up to two moments, in seconds since 1970.
 
-    `is_wildcard` says that the expression follows the wall clock. For a time that is not repeated, it gets
-    the same value twice.
+    `is_wildcard` says that the expression follows the wall clock. It then gets no moment for a skipped time, and the
+    same moment twice for an ordinary time.
     """
     while True:
         earlier, later = (wall_time.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))

@@ -53,9 +53,7 @@ class CallResult:
     """How a call has ended."""
 
     # DONE, FAILED, DIED or SKIPPED. After a failure on this host, other hosts may still retry the slot.
-    state: (
-        SlotState  # DONE, FAILED, DIED or SKIPPED. After a failure on this host, the slot may still be open
-    )
+    state: SlotState
     number: int = 0  # of the last attempt
     wrote_final_record: bool = False  # this call has written the slot's final record
     outcome: AttemptOutcome | None = None  # of the last attempt, if it was made here

@@ -89,11 +89,10 @@ def sweep_after_run(sweep: tuple[int, float] | None) -> tuple[int, float] | None
 
 def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[list[str], tuple[int, float]]:
     """
-    Return the paths of the named slots that may be forgotten, and the next sweep as (runs to wait, earliest
-    time).
+    Return the paths of the named slots that may be forgotten, and the next sweep as (runs to wait, earliest time).
 
-    `changed` has the time of the last change, by path, of some or all of the job's `count` named slots. If
-    `KEPT_NAMES` of these are newer than a slot, that slot is not among the newest of all.
+    `changed` has the time of the last change, by path, of some or all of the job's named slots. If `KEPT_NAMES` of
+    these are newer than a slot, that slot is not among the newest of all. `count` is the number of all the job's slots.
     """
     times = sorted(changed.values())
     cutoff = min(times[-KEPT_NAMES], now - REMEMBER_S) if len(times) > KEPT_NAMES else 0.0

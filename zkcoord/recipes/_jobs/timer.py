@@ -74,9 +74,7 @@ class _PendingStart:
 
 
 class JobTimer:
-    """
-    Runs the jobs in `entries` at their planned times, from `start` until `stop`. It cannot be started again.
-    """
+    """Runs the `timer_jobs` at their planned times, from `start` until `stop`. It cannot be started again."""
 
     def __init__(self, timer_jobs: list[TimerJob]) -> None:
         self._states = [_JobState(timer_job) for timer_job in timer_jobs]
@@ -176,7 +174,7 @@ class JobTimer:
     @staticmethod
     def _name_worker(name: str) -> None:
         """
-        Name the calling thread. Operators see that name in dumps, and in the queue of each lock that it
+        Name the calling thread or thread. Operators see that name in dumps, and in the queue of each lock that it
         acquires.
         """
         worker: Any = current()

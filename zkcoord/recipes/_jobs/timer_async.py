@@ -89,9 +89,7 @@ class _AsyncPendingStart:
 
 
 class AsyncJobTimer:
-    """
-    Runs the jobs in `entries` at their planned times, from `start` until `stop`. It cannot be started again.
-    """
+    """Runs the `timer_jobs` at their planned times, from `start` until `stop`. It cannot be started again."""
 
     def __init__(self, timer_jobs: list[AsyncTimerJob]) -> None:
         self._states = [_AsyncJobState(timer_job) for timer_job in timer_jobs]
@@ -214,7 +212,7 @@ class AsyncJobTimer:
     @staticmethod
     def _name_worker(name: str) -> None:
         """
-        Name the running task. Operators see that name in dumps, and in the queue of each lock that it
+        Name the running task or thread. Operators see that name in dumps, and in the queue of each lock that it
         acquires.
         """
         worker: Any = current()

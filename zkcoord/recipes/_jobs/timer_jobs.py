@@ -117,11 +117,10 @@ class SlotParticipation:
     This host's part in one slot.
 
     Args:
-        entry: the job.
-        due: the slot, and the next planned time.
+        timer_job: the job.
+        pending_run: the slot, and the next planned time.
         stopped: set once the timer is to begin no more work.
-        on_progress: called with this object after the store's first reply, and whenever an attempt sets
-            `hung_at`.
+        on_progress: called with this object after the store's first reply, and whenever an attempt sets `hung_at`.
     """
 
     def __init__(
@@ -133,7 +132,7 @@ class SlotParticipation:
     ) -> None:
         self.timer_job = timer_job
         self.pending_run = pending_run
-        self.worker: Any = None  # the thread that calls `run_slot`
+        self.worker: Any = None  # the thread or thread that calls `run_slot`
         self.loop: SlotLoop | None = None
         self.has_first_reply = False  # whether the store has replied to a read of the slot
         self.has_other_schedule = False  # whether the slot was refused, since the job has another schedule

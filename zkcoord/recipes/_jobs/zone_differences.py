@@ -24,9 +24,9 @@ host's clock is `ahead_s` ahead of ours, which may be negative, so our time fell
 2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own
    name.
 3. Both readings plan our moment. They give it the same name.
-4. The moment ``slot.due - ahead_s`` lies between the oldest run of the history and the plan. We take its
-   name, so its record decides: the time is done, or it was left out and runs now, once for all hosts. The
-   plan stays, since this run is older.
+4. The moment ``slot.due - ahead_s`` lies between the oldest run of the history and the plan, and the start
+   is not forced. We take that moment's name, so its record decides: the time is done, or it was left out and
+   runs now, once for all hosts. The plan stays, since this run is older.
 5. The plan's host has reached our time, or the start is forced. The plan's slot replaces ours. That slot has
    begun, so no run is added, and a forced start repeats the newest run.
 6. We are the first to reach this time. It runs under our name, and the plan gets our offset.
@@ -77,7 +77,7 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
         and not slot.is_forced
         and _is_planned(other_timetable, due_there)
     ):
-        # This is case 4.
+        # Case 4: the record under the other host's name decides.
         return replace(
             slot, name=other_timetable.slot_name(due_there), due=due_there, plan=plan, is_exact=False
         )
