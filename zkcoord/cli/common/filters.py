@@ -18,7 +18,8 @@ def with_filter_hint(view: View) -> View:
     """
     Return the view with the running command's filters appended to its `empty_text`.
 
-    That includes filters from environment variables. A value that may contain a password is hidden.
+    That includes filters from environment variables. A value of ``--host`` that was probably meant for ``--hosts`` is
+    hidden, since it may contain a password.
     """
     context = click.get_current_context()
     active_filters = []

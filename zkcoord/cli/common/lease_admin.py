@@ -43,7 +43,7 @@ _REMOVED = 50
 
 class LeaseAdmin(BaseAdmin):
     """
-    The `BaseAdmin` for Redis and SQL. It connects at its first use. Call `close` after `refresh`.
+    The `BaseAdmin` for Redis and SQL. It connects at its first use. If you use `refresh`, call `close` at the end.
 
     Unless `may_create` is set, the constructor raises `ConfigError` if connecting would create an empty store, such as
     a new SQLite file.
@@ -94,7 +94,6 @@ class LeaseAdmin(BaseAdmin):
             raise error
 
     def members(self, path: str) -> tuple[Member, ...]:
-        """Return the holders and waiters of one lock."""
         return next((row.members for row in self._read([path])), ())
 
     def suggest_path(self, path: str) -> None:

@@ -56,6 +56,7 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
     `holders` has a member for each record of `snapshot` that has not expired, oldest first.
     """
     records = [member for member in holders if is_rate_record(_record_path(member))]
+    # Release 2.3.0 stored each start in a record of its own.
     old_starts = [member for member in holders if starter_of(member.label)]
     program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
     # Any of these three kinds of record marks the reservation as a rate limit.
