@@ -3,7 +3,7 @@ Lets an open ``atomic`` block of Django keep the locks under which it has writte
 
 Otherwise the next holder would read the rows from before the commit. Each grant (the object that an acquire returns)
 calls `on_acquire` and `before_release`. They compare the number of writes that each open block has made at the two
-moments. If it has grown, the block keeps the lock.
+moments. If it has grown, or the block has begun since the acquire, the block keeps the lock.
 
 A coroutine counts as inside the blocks of the thread that waits for it in ``async_to_sync``. Nothing here waits for
 that thread: it may be busy with another task's work, which in turn may wait for this very lock.
@@ -192,9 +192,10 @@ class AtomicBlock(KeepingTransaction):
 
     def keep(self, grant: TransactionGrant, writes_before: int | None) -> None:
         """
-        Keep a grant's lock if this block has written under it. If the grant is lost, make the commit fail instead.
+        Keep a grant's lock if this block may have written under it. If the grant is lost, make the commit fail instead.
 
-        `writes_before` is the result of `count_writes` at the acquire; None if the block began after the acquire.
+        `writes_before` is the result of `count_writes` at the acquire. It is None if the block began after the acquire.
+        Such a block keeps the lock even if no write was seen, but a loss fails its commit only if one was.
         """
         if self.is_finished or self.find_kept_lock(grant._hold):
             return

@@ -2,8 +2,9 @@
 Knows which locks some code runs under, and remembers the SQLAlchemy sessions and connections that it has used there.
 
 Code is *under* a lock if it has the acquirer's `contextvars` context: it is the same thread or task, or was started
-with a copy of the context. Each acquire leaves an `AcquireId` in the context, which lasts until its *grant*, the object
-that the acquire returns, is released.
+with a copy of the context. An acquire leaves an `AcquireId` in the context, unless its lock admits a second holder of
+the same kind, as a read lock does. The id counts until the acquirer's request has released all its *grants*, the
+objects that acquires return.
 
 A *request* is a unit of the application's work, such as a task or one call in a thread pool. A use of a session is
 recorded once for each request, not for each lock, so its cost does not grow with the number of locks. An *ordinary*

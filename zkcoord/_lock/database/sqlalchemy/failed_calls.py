@@ -233,8 +233,9 @@ def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: A
     """
     Return whether other tasks or threads, which still run as after ``gather``, will end the transaction.
 
-    That is assumed if one of them has created its owner. It is also assumed if they are its only users, and either all
-    are known to run, or it was opened by an explicit ``begin()``.
+    That is assumed if the request that `_other_maker` returns is known to be running. It is also assumed if the
+    `_other_users` are its only users, and either all are known to be running, or it was opened by an explicit
+    ``begin()``. For a connection, such a ``begin()`` counts only if `_other_maker` returns a request.
     """
     creator = _other_maker(transaction, acquire_id)
     other_users = _other_users(transaction)
@@ -294,10 +295,10 @@ def _other_maker(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) -> A
 
 def _other_users(transaction: SqlAlchemyTransaction) -> dict[AppRequest, AcquireId | None]:
     """
-    Return the other requests that have used a transaction and may still run, each with the id it did so under.
+    Return the other requests that have used a transaction and may still run, each with the id it last did so under.
 
-    A request with an id counts while a lock or call that it was under lasts. One without an id counts only if it is
-    known to be running.
+    A request with an id counts as long as the id's request, or one that it was started under, holds any lock or is in a
+    call. One without an id counts only if it is known to be running.
     """
     own_request = current_request()
     return {
