@@ -56,6 +56,8 @@ class AsyncBarrierMember(ABC):
         """
         Wait until a round begins with this member, and return its number. At the deadline, withdraw and return 0.
 
+        If a round begins with it before the withdrawal, that round's number is still returned.
+
         Raises:
             BarrierBrokenError: the member's round has begun, and is broken already.
             CountMismatchError: the record has another number of members.

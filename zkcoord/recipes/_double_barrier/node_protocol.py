@@ -76,7 +76,7 @@ class FallbackMember(RecordProtocolMember):
 
 
 class NodeProtocolMember(BarrierMember):
-    """A member that creates tickets. It writes the record only to begin or end a round."""
+    """A member that creates tickets. It changes the record only to begin or end a round."""
 
     def enter(self, deadline: Deadline) -> int:
         """
@@ -144,7 +144,7 @@ class NodeProtocolMember(BarrierMember):
                 if number := self._round_in(state):
                     return number
                 children = self._list(deadline)
-                # If a watch has fired, read again. That saves most of a crowd a large write that would fail.
+                # If a watch has fired, read again. That saves most members a large write that would fail.
                 if watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)

@@ -89,7 +89,7 @@ class AsyncFallbackMember(AsyncRecordProtocolMember):
 
 
 class AsyncNodeProtocolMember(AsyncBarrierMember):
-    """A member that creates tickets. It writes the record only to begin or end a round."""
+    """A member that creates tickets. It changes the record only to begin or end a round."""
 
     async def enter(self, deadline: Deadline) -> int:
         """
@@ -157,7 +157,7 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
                 if number := self._round_in(state):
                     return number
                 children = await self._list(deadline)
-                # If a watch has fired, read again. That saves most of a crowd a large write that would fail.
+                # If a watch has fired, read again. That saves most members a large write that would fail.
                 if await watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)

@@ -34,7 +34,7 @@ class RecordProtocolMember(BarrierMember):
 
     def _trees(self, deadline: Deadline) -> closing[Follower]:
         """
-        Return an iterator that yields the barrier's *tree* now and after each change, until the deadline.
+        Return a context manager whose value yields the barrier's *tree* now and at each change, until the deadline.
 
         A tree has the barrier's znode under "", and each child under its name. A member that an ACL hides cannot be
         watched, so it counts as absent, and the round fails for all.

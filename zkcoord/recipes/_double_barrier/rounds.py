@@ -78,7 +78,7 @@ class BarrierState:
         return next((past for past in self.past if me in past.members), None)
 
     def after_round_end(self, missing: tuple[str, ...]) -> BarrierState:
-        """Return the state that begins the next round. The current one is broken if any members are `missing`."""
+        """Return the state after this round, with nobody in the next. This one is broken if any are `missing`."""
         past = (FinishedRound(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
         return BarrierState(self.count, self.round + 1, past=past)
 

@@ -217,7 +217,7 @@ class Writer(SharedWorker):
 
     def _on_error(self, calls: list[Call], error: Exception) -> None:
         """
-        Handle the error of a round: end its calls with the error, unless it is an outage.
+        Handle the error of a round: end its calls with the error, unless it is an outage of an open store.
 
         After an outage, pause before the next round. Each call decides for itself how long it keeps waiting.
         """

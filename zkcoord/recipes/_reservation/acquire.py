@@ -308,7 +308,7 @@ def sweep_sometimes(store: ReservationStore, timeout_s: float | None) -> None:
 
 def _sweep(store: ReservationStore, timeout_s: float) -> None:
     """
-    Delete expired places of reservations near the store's path, which nobody may ever use again.
+    Delete expired places of reservations near the store's path, since no later call may come to delete them.
 
     It reads random samples until one has no expired place, or its time or its number of deletes is used up.
     """

@@ -323,7 +323,7 @@ async def sweep_sometimes_async(store: AsyncReservationStore, timeout_s: float |
 
 async def _sweep_async(store: AsyncReservationStore, timeout_s: float) -> None:
     """
-    Delete expired places of reservations near the store's path, which nobody may ever use again.
+    Delete expired places of reservations near the store's path, since no later call may come to delete them.
 
     It reads random samples until one has no expired place, or its time or its number of deletes is used up.
     """

@@ -92,8 +92,8 @@ class ReservationRecords:
         Return None if the holder has no place, a condition does not hold, or the place will be released at the end
         of the caller's ``atomic`` block of Django.
 
-        If another caller has written the same data since this call began, that counts as this renewal. So many
-        concurrent renewals need only a few writes.
+        If another caller has written the same data since this call began, that counts as this renewal. That way,
+        many concurrent renewals need only a few writes.
 
         Args:
             if_ttl_ms: renew only if the place's last write had this ttl.
