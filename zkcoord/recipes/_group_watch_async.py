@@ -1,8 +1,8 @@
 """
 Follows the members of a group on Redis or SQL. These stores have no watches, so it polls.
 
-`AsyncConfigWatch` follows a znode's children, and calls a callback after each change. The subclass here replaces
-its methods that depend on ZooKeeper.
+On ZooKeeper, a config watch follows the children of the group's znode, and calls a callback after each change. The
+subclass here replaces the watch's methods that depend on ZooKeeper.
 """
 
 from collections.abc import Callable

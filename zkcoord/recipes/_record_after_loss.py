@@ -15,6 +15,7 @@ def commit_late(commit: Callable[[float | None], bool], deadline: znodes.Deadlin
 
     Raises:
         ConnectionLostError: the outage or refusal has lasted until `deadline`.
+        SessionFullError: raised instead, if that is the refusal.
     """
     tries = 0
     while True:

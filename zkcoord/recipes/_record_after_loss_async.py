@@ -15,6 +15,7 @@ async def commit_late_async(
 
     Raises:
         ConnectionLostError: the outage or refusal has lasted until `deadline`.
+        SessionFullError: raised instead, if that is the refusal.
     """
     tries = 0
     while True:

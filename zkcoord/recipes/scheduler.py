@@ -150,7 +150,8 @@ class _PlainTimerJob(TimerJob):
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
         self._function = function
-        # A plain function cannot be cancelled, so the timer treats it as hung if it outlasts ``max_hold``.
+        # A plain function cannot be cancelled, so the timer treats it as hung if it still runs when
+        # ``max_hold`` and the retry delay have passed.
         self.unstoppable_after_s = function.known.options.max_hold or math.inf
 
     def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
