@@ -46,11 +46,11 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     outcome.
     """
     error = outcome.error
-    signal = outcome.value if error is None else error
-    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(signal).__mro__}
+    queue_signal = outcome.value if error is None else error
+    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(queue_signal).__mro__}
     names &= _RETURNED if error is None else _FAILED | _NO_RESULT
     is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
-    if not names or (is_celerys and not _reaches_celery(signal, names)):
+    if not names or (is_celerys and not _reaches_celery(queue_signal, names)):
         return outcome
     if error is not None and names & _NO_RESULT:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
@@ -66,7 +66,10 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
         if "taskiq.Context.requeue" not in frames_by_function:
             return replace(outcome, error_text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
     return replace(
-        outcome, exit_code=1, error_text=outcome.error_text or type(signal).__name__, is_for_task_queue=True
+        outcome,
+        exit_code=1,
+        error_text=outcome.error_text or type(queue_signal).__name__,
+        is_for_task_queue=True,
     )
 
 
@@ -75,7 +78,7 @@ def _name(module: object, name: str) -> str:
     return f"{str(module).partition('.')[0]}.{name}"
 
 
-def _reaches_celery(signal: object, names: set[str]) -> bool:
+def _reaches_celery(queue_signal: object, names: set[str]) -> bool:
     """
     Return whether a signal of Celery is meant for the Celery task that is running now. `names` are its known
     classes.
@@ -86,5 +89,5 @@ def _reaches_celery(signal: object, names: set[str]) -> bool:
     if not task or "celery.Retry" not in names:
         return bool(task)
     # The retry of a task that is called as a function has no signature. An eager one is sent only by `apply`.
-    is_sent = task.request.is_eager or not getattr(signal, "is_eager", False)
-    return is_sent and getattr(signal, "sig", None) is not None
+    is_sent = task.request.is_eager or not getattr(queue_signal, "is_eager", False)
+    return is_sent and getattr(queue_signal, "sig", None) is not None
