@@ -201,7 +201,6 @@ def _change(admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str],
 
 
 def _counted(count: int) -> str:
-    """Return a text such as "1 dead letter" or "3 dead letters"."""
     return "1 dead letter" if count == 1 else f"{count} dead letters"
 
 

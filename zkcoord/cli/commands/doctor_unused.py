@@ -40,7 +40,7 @@ class UnusedDirectoryCounter:
 
     def __init__(self, admin: ZkAdmin, root: str) -> None:
         self._admin = admin
-        self._depth = len(root.rstrip("/").split("/"))  # the number of segments in the root's path
+        self._depth = len(root.rstrip("/").split("/"))  # 1 for "/", 2 for "/app", and so on
         self._leaves = 0  # the number of znodes without children so far
         self._counts: Counter[str] = Counter()  # the estimated unused directories, by subtree
         # By subtree: the deepest znode that is above all unused directories that were sampled there.
