@@ -49,7 +49,8 @@ class Launcher:
 
     def __exit__(self, *_: object) -> None:
         self.socket.close()
-        # Process 1 ignores SIGCHLD here, so its `waitpid` would wait for all of its children.
+        # Process 1 ignores SIGCHLD here, so the kernel reaps the launcher. POSIX then even allows `waitpid` to block
+        # until all children have ended.
         if os.getpid() != 1:
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)

@@ -29,7 +29,7 @@ def run_hook(
     say: Callable[[str], None],
 ) -> None:
     """
-    Run the shell command line `line`, and wait for it. Terminate it after `timeout_s`, or if zkcoord gets a signal.
+    Run the shell command line `line`, and wait for it. Terminate it after `timeout_s`, or at a terminating signal.
 
     Args:
         variables: added to the hook's environment.

@@ -81,8 +81,8 @@ def without_expansions(line: str) -> tuple[str, bool]:
     """
     Return a shell line that can be split into words without exposing a piece of a variable's value.
 
-    After the first ``=``, each expansion becomes ``$_``, and the line is cut at one whose end is uncertain. The second
-    result is True if nothing was cut.
+    After the first ``=``, each expansion that can contain spaces, such as ``$(…)``, becomes ``$_``. The line is cut at
+    one whose end is uncertain. The second result is True if nothing was cut.
     """
     head, equals_sign, tail = line.partition("=")
     tail = equals_sign + _EXPANSION.sub("$_", _EXPANSION.sub("$_", tail))  # expansions can be nested

@@ -16,8 +16,8 @@ was not ignored before it came. There are three ways to learn of such a signal:
   supervisor itself cannot be in that group, which ``timeout -s KILL`` kills.
 
 The supervisor and the witness block these signals, and poll for them. A handler may begin to ignore its signal, so each
-poll also reads which signals the job ignores. A signal counts as ignored only if it was at the polls before and after
-it.
+poll also reads which signals the job ignores. A signal counts as ignored only if the job ignored it at the polls
+before and after it.
 """
 
 import os
