@@ -40,7 +40,7 @@ from zkcoord.server.txn_log import encode_entry, encode_file_header
 SNAPSHOT_EVERY = 25_000
 #: A log file of this size also triggers a snapshot.
 SNAPSHOT_EVERY_BYTES = 64 * 1024 * 1024
-#: Space is reserved in steps of this size, plus the journal's minimum.
+#: Space is reserved in steps of this size plus `Journal._reserve`.
 STEP_BYTES = 4 * 1024 * 1024
 # Reserved for about 15,000 deletes and ends of sessions, so that clients can still free space on a full disk.
 RESERVE_BYTES = 1024 * 1024

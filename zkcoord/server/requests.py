@@ -182,7 +182,11 @@ def decode_connect(payload: bytes) -> tuple[ConnectRequest, bool]:
 
 
 def _decode_multi(reader: JuteReader) -> MultiRequest:
-    """Read the operations of a multi or multiRead; raises MalformedError if any is not allowed in it."""
+    """
+    Read the operations of a multi or multiRead.
+
+    Raises MalformedError if an operation is allowed in neither, or if reads and writes are mixed.
+    """
     operations: list[SubRequest] = []
     while True:
         header = decode(MultiHeader, reader)

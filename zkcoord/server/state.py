@@ -85,8 +85,9 @@ class ServerState:
         """
         Apply a change of one node, or the part of it that the snapshot lacks.
 
-        A change is skipped if its node or parent is missing, since the snapshot may already contain their later
-        deletion. A create of an existing node and a delete of a missing node still update the parent's metadata.
+        The snapshot may already contain a later deletion. So any change is skipped if the parent is missing, and an
+        update is skipped if the node is. A create of an existing node still sets its ACL and updates the parent's
+        metadata, and a delete of a missing node still does the latter.
         """
         if isinstance(change, Failed):
             return

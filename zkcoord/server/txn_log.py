@@ -261,12 +261,12 @@ class LogReader:
         Raises MalformedError if an intact entry has unknown content.
         """
         while (body := self._entry(self.end)) is not None:
-            session, batch, zxid, time_ms, type_ = _HEADER.unpack_from(body)
+            session, batch_field, zxid, time_ms, type_ = _HEADER.unpack_from(body)
             if zxid > after:
                 change = _read_change(type_, JuteReader(body, _HEADER.size), session)
                 yield Transaction(zxid, session, time_ms, change)
             self.end += _ENTRY.size + len(body) + len(_END)
-            self.batch = batch >> 1
+            self.batch = batch_field >> 1
             self._zxid = zxid
 
     def trailing_bytes(self) -> int:
