@@ -75,9 +75,9 @@ def sleep(seconds: float) -> None:
             get_until(SimpleQueue(), now() + seconds)
 
 
-def deadline_in(limit_s: float | None) -> float:
-    """Return the time of `now` that is `limit_s` seconds ahead; infinite for None."""
-    return float("inf") if limit_s is None else now() + limit_s
+def deadline_in(timeout_s: float | None) -> float:
+    """Return the time of `now` that is `timeout_s` seconds ahead; infinite for None."""
+    return float("inf") if timeout_s is None else now() + timeout_s
 
 
 def get_until[T](queue: SimpleQueue[T], until: float | None) -> T:

@@ -120,7 +120,7 @@ def test_only_waiters_behind_the_second_may_rest(postgres):
             lease_s=600.0,
             data="{}",
             waits=True,
-            place=WaiterEntry(0, 600.0),
+            waiter_entry=WaiterEntry(0, 600.0),
         )
         assert [False, False, True, True] == [wait(owner=letter * 32).may_poll_slowly for letter in "abcd"]
 

@@ -92,14 +92,14 @@ class ParticipantBackend(Protocol):
         span_us: int,
         *,
         match: str,
-        head: str,
-        room: CapacityCondition = ANY_CAPACITY,
+        header: str,
+        condition: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
-        Append ``entry.new`` to the list if that contains `match`, meets the condition `room`, and lacks
+        Append ``entry.new`` to the list if that contains `match`, meets `condition`, and lacks
         ``entry.owner``.
 
-        If the path is free, begin a list with the text `head`, unless that is empty.
+        If the path is free, begin a list with the text `header`, unless that is empty.
         """
 
     def apply_edits(

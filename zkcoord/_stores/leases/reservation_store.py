@@ -4,7 +4,7 @@ The requests of a reservation on Redis and SQL; this implements `ReservationStor
 
 A *reservation* is held by names instead of processes. Each name's *place* is a *record*, a small versioned
 value on the store. To add a place, a caller holds the reservation's *queue lock*, an ordinary lock right
-below the reservation's path. Each `limit` is the deadline of the call.
+below the reservation's path. Each `deadline` limits the whole call.
 """
 
 from functools import partial
@@ -36,31 +36,32 @@ class LeaseReservationStore(LeaseStore):
         """Raise `ConfigError` if a write would wait for the caller's own transaction."""
         self._check_can_record()
 
-    def read_records(self, purpose: ReadPurpose, limit: SharedDeadline) -> RecordsSnapshot:
+    def read_records(self, purpose: ReadPurpose, deadline: SharedDeadline) -> RecordsSnapshot:
         """
         Return the reservation's records. For the `purpose` "take", raise `QueueConflictError` if the path has
         another use.
         """
         path = parent(self._path)
         snapshot = self._run_operation(
-            partial(self._record_backend.read_reservation, path=path, purpose=purpose), limit
+            partial(self._record_backend.read_reservation, path=path, purpose=purpose), deadline
         )
         if snapshot is None:
             raise other_use_error(path)
         return snapshot
 
     def add_first_place(
-        self, head: bytes, tail: bytes, limit: SharedDeadline
+        self, data_prefix: bytes, data_suffix: bytes, deadline: SharedDeadline
     ) -> tuple[RecordsSnapshot, str] | None:
         """
         Add a place in one request, if the reservation has no record, no waiting caller and no other use.
 
-        The place's data is `head`, a new token, and `tail`. Return the records afterwards, and the path of
-        the new place, or "" if none was added. Return None if this store cannot do it.
+        The place's data is `data_prefix`, a new token, and `data_suffix`. Return the records afterwards, and
+        the path of the new place, or "" if none was added. Return None if this store cannot do it.
         """
-        first_place = FirstPlace(head, tail, new_version())
+        first_place = FirstPlace(data_prefix, data_suffix, new_version())
         snapshot = self._run_operation(
-            partial(self._record_backend.add_first_place, path=parent(self._path), first=first_place), limit
+            partial(self._record_backend.add_first_place, path=parent(self._path), first=first_place),
+            deadline,
         )
         if snapshot is None:
             return None
@@ -68,16 +69,16 @@ class LeaseReservationStore(LeaseStore):
             (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
         )
 
-    def add(self, grant: Grant, path: str, data: bytes, limit: SharedDeadline) -> None:
+    def add(self, grant: Grant, path: str, data: bytes, deadline: SharedDeadline) -> None:
         """
         Create a record, if the server finds that `grant` still holds the queue lock. Else raise
         `GrantLostError`.
         """
-        self.write(grant, {path: data}, (), limit.remaining())
+        self.write(grant, {path: data}, (), deadline.remaining())
 
-    def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
+    def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
-        Delete a record of any reservation, if it still has the version of `found`. Return None if it has
+        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has
         changed.
 
         Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
@@ -85,32 +86,35 @@ class LeaseReservationStore(LeaseStore):
         """
         self._check_can_record()
         operation = partial(
-            self._record_backend.remove, name=queue_lock_of(path), path=path, seen=found.version
+            self._record_backend.remove,
+            name=queue_lock_of(path),
+            path=path,
+            expected_version=expected.version,
         )
-        return 0 if self._run_operation(operation, limit) else None
+        return 0 if self._run_operation(operation, deadline) else None
 
     def for_lock(self, lock_path: str) -> LeaseStore:
         """Return the store of another lock on the same server."""
         return LeaseStore(self._server, lock_path, self._lease_s)
 
-    def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
+    def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
         """
         Return the id of the queue lock's hold whose `add` the server would accept, if it is for the name
         `holder`; else None.
         """
         owner, data = self._run_operation(
-            partial(self._record_backend.current_writer, name=self._path), limit
+            partial(self._record_backend.current_writer, name=self._path), deadline
         )
         return owner if owner and has_holder_name(holder, data) else None
 
-    def remove_queue_head(self, turn: str, limit: SharedDeadline) -> None:
-        """Free the queue lock, if the hold with the id `turn` still has it."""
+    def remove_queue_head(self, head_id: str, deadline: SharedDeadline) -> None:
+        """Free the queue lock, if the hold with the id `head_id` still has it."""
         self._check_can_record()
         release = self._server.current_renewer().store.release
-        self._run_operation(partial(release, name=self._path, owner=turn), limit)
+        self._run_operation(partial(release, name=self._path, owner=head_id), deadline)
 
-    def sample_nearby_records(self, limit: SharedDeadline) -> RecordsSnapshot:
+    def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
         """Return the records of some reservations near this one, at a bounded cost."""
         return self._run_operation(
-            partial(self._record_backend.sample_nearby_records, path=parent(self._path)), limit
+            partial(self._record_backend.sample_nearby_records, path=parent(self._path)), deadline
         )

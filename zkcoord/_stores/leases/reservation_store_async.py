@@ -3,7 +3,7 @@ The requests of a reservation on Redis and SQL; this implements `AsyncReservatio
 
 A *reservation* is held by names instead of processes. Each name's *place* is a *record*, a small versioned
 value on the store. To add a place, a caller holds the reservation's *queue lock*, an ordinary lock right
-below the reservation's path. Each `limit` is the deadline of the call.
+below the reservation's path. Each `deadline` limits the whole call.
 """
 
 from functools import partial
@@ -35,31 +35,32 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         """Raise `ConfigError` if a write would wait for the caller's own transaction."""
         await self._check_can_record()
 
-    async def read_records(self, purpose: ReadPurpose, limit: SharedDeadline) -> RecordsSnapshot:
+    async def read_records(self, purpose: ReadPurpose, deadline: SharedDeadline) -> RecordsSnapshot:
         """
         Return the reservation's records. For the `purpose` "take", raise `QueueConflictError` if the path has
         another use.
         """
         path = parent(self._path)
         snapshot = await self._run_operation(
-            partial(self._record_backend.read_reservation, path=path, purpose=purpose), limit
+            partial(self._record_backend.read_reservation, path=path, purpose=purpose), deadline
         )
         if snapshot is None:
             raise other_use_error(path)
         return snapshot
 
     async def add_first_place(
-        self, head: bytes, tail: bytes, limit: SharedDeadline
+        self, data_prefix: bytes, data_suffix: bytes, deadline: SharedDeadline
     ) -> tuple[RecordsSnapshot, str] | None:
         """
         Add a place in one request, if the reservation has no record, no waiting caller and no other use.
 
-        The place's data is `head`, a new token, and `tail`. Return the records afterwards, and the path of
-        the new place, or "" if none was added. Return None if this store cannot do it.
+        The place's data is `data_prefix`, a new token, and `data_suffix`. Return the records afterwards, and
+        the path of the new place, or "" if none was added. Return None if this store cannot do it.
         """
-        first_place = FirstPlace(head, tail, new_version())
+        first_place = FirstPlace(data_prefix, data_suffix, new_version())
         snapshot = await self._run_operation(
-            partial(self._record_backend.add_first_place, path=parent(self._path), first=first_place), limit
+            partial(self._record_backend.add_first_place, path=parent(self._path), first=first_place),
+            deadline,
         )
         if snapshot is None:
             return None
@@ -67,16 +68,16 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
             (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
         )
 
-    async def add(self, grant: AsyncGrant, path: str, data: bytes, limit: SharedDeadline) -> None:
+    async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
         """
         Create a record, if the server finds that `grant` still holds the queue lock. Else raise
         `GrantLostError`.
         """
-        await self.write(grant, {path: data}, (), limit.remaining())
+        await self.write(grant, {path: data}, (), deadline.remaining())
 
-    async def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
+    async def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
-        Delete a record of any reservation, if it still has the version of `found`. Return None if it has
+        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has
         changed.
 
         Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
@@ -84,32 +85,35 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         """
         await self._check_can_record()
         operation = partial(
-            self._record_backend.remove, name=queue_lock_of(path), path=path, seen=found.version
+            self._record_backend.remove,
+            name=queue_lock_of(path),
+            path=path,
+            expected_version=expected.version,
         )
-        return 0 if await self._run_operation(operation, limit) else None
+        return 0 if await self._run_operation(operation, deadline) else None
 
     def for_lock(self, lock_path: str) -> AsyncLeaseStore:
         """Return the store of another lock on the same server."""
         return AsyncLeaseStore(self._server, lock_path, self._lease_s)
 
-    async def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
+    async def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
         """
         Return the id of the queue lock's hold whose `add` the server would accept, if it is for the name
         `holder`; else None.
         """
         owner, data = await self._run_operation(
-            partial(self._record_backend.current_writer, name=self._path), limit
+            partial(self._record_backend.current_writer, name=self._path), deadline
         )
         return owner if owner and has_holder_name(holder, data) else None
 
-    async def remove_queue_head(self, turn: str, limit: SharedDeadline) -> None:
-        """Free the queue lock, if the hold with the id `turn` still has it."""
+    async def remove_queue_head(self, head_id: str, deadline: SharedDeadline) -> None:
+        """Free the queue lock, if the hold with the id `head_id` still has it."""
         await self._check_can_record()
         release = self._server.current_renewer().store.release
-        await self._run_operation(partial(release, name=self._path, owner=turn), limit)
+        await self._run_operation(partial(release, name=self._path, owner=head_id), deadline)
 
-    async def sample_nearby_records(self, limit: SharedDeadline) -> RecordsSnapshot:
+    async def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
         """Return the records of some reservations near this one, at a bounded cost."""
         return await self._run_operation(
-            partial(self._record_backend.sample_nearby_records, path=parent(self._path)), limit
+            partial(self._record_backend.sample_nearby_records, path=parent(self._path)), deadline
         )

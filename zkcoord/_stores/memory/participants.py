@@ -39,30 +39,33 @@ class MemoryParticipantBackend:
         span_us: int,
         *,
         match: str,
-        head: str,
-        room: CapacityCondition = ANY_CAPACITY,
+        header: str,
+        condition: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
         Append ``entry.new`` to the list, and return the path's state afterwards.
 
-        The list must contain `match`, meet the condition `room`, and not have this member yet. If the path is
-        free, begin a list with `head`, unless that is empty. In all other cases, change nothing.
+        The list must contain `match`, meet `condition`, and not have this member yet. If the path is
+        free, begin a list with `header`, unless that is empty. In all other cases, change nothing.
         """
         with _request(connection, "join"):
             snapshot = _snapshot(connection.store, name)
             may_append = (
-                match in snapshot.text and entry.owner not in snapshot.text and room.is_met_by(snapshot.text)
+                match in snapshot.text
+                and entry.owner not in snapshot.text
+                and condition.is_met_by(snapshot.text)
             )
-            if not snapshot.owner and head:
+            if not snapshot.owner and header:
                 connection.store.lock_state(name).descriptions.clear()
+                text_before = header
             elif snapshot.owner == SHARED_OWNER and may_append:
-                head = snapshot.text.removesuffix(PARTICIPANTS_END)
+                text_before = snapshot.text.removesuffix(PARTICIPANTS_END)
             else:
                 return snapshot
             return _save(
                 connection.store,
                 name,
-                head + _made(connection.store, name, entry, span_us) + PARTICIPANTS_END,
+                text_before + _made(connection.store, name, entry, span_us) + PARTICIPANTS_END,
                 span_us,
             )
 

@@ -78,29 +78,29 @@ return found
 """
 
 
-def read_records(connection: Any, wanted: Mapping[str, Sequence[str]]) -> dict[str, bytes]:
-    """Return the raw values of records by path, without missing ones. `wanted` has their paths by lock."""
+def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) -> dict[str, bytes]:
+    """Return the raw values of records by path, without missing ones."""
 
     def request(name: str, keys: list[str]) -> _Request:
-        return [_of_kind(keys[0], "records")], [len(wanted[name]), *wanted[name]]
+        return [_of_kind(keys[0], "records")], [len(paths_by_lock[name]), *paths_by_lock[name]]
 
-    replies = _run_for_each(connection, _RECORDS, [*wanted], request)
+    replies = _run_for_each(connection, _RECORDS, [*paths_by_lock], request)
     return {
         path: value
         for name, values in replies.items()
-        for path, value in zip(wanted[name], values, strict=True)
+        for path, value in zip(paths_by_lock[name], values, strict=True)
         if value
     }
 
 
 def read_reservations(
-    connection: Any, lines: Sequence[str], others: Mapping[str, Sequence[str]]
+    connection: Any, queue_locks: Sequence[str], others: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, bytes], int, bool]:
     """
     Return the raw records of reservations by path, the server's time in ms, and whether any key of `others`
     exists.
 
-    `lines` has the paths of the reservations' queue locks. `others` has kinds of key by the path of a lock;
+    `queue_locks` has the paths of the reservations' queue locks. `others` has kinds of key by the path of a lock;
     such a key would show that a path has another use.
     """
 
@@ -112,10 +112,10 @@ def read_reservations(
         ]
         return script_keys, [len(kinds)]
 
-    replies = _run_for_each(connection, _PLACES, [*lines, *others], request)
-    words = [word for queue_lock in lines for word in replies[queue_lock][1]]
+    replies = _run_for_each(connection, _PLACES, [*queue_locks, *others], request)
+    words = [word for queue_lock in queue_locks for word in replies[queue_lock][1]]
     values = {path.decode(): value for path, value in zip(words[::2], words[1::2], strict=True)}
-    now_us = min((replies[queue_lock][0] for queue_lock in lines), default=0)
+    now_us = min((replies[queue_lock][0] for queue_lock in queue_locks), default=0)
     return values, now_us // 1000, any(replies[name][1] for name in others)
 
 

@@ -153,17 +153,17 @@ class RedisParticipantBackend:
         span_us: int,
         *,
         match: str,
-        head: str,
-        room: CapacityCondition = ANY_CAPACITY,
+        header: str,
+        condition: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
         Append ``entry.new`` to the list, and return the path's state afterwards.
 
-        The list must contain `match`, meet the condition `room`, and not have this member yet. If the path is
-        free, begin a list with `head`, unless that is empty. In all other cases, change nothing.
+        The list must contain `match`, meet `condition`, and not have this member yet. If the path is
+        free, begin a list with `header`, unless that is empty. In all other cases, change nothing.
         """
-        costs = [word for pair in room.costs.items() for word in pair]
-        values = span_us, entry.owner, entry.new, entry.data, match, head, room.max_cost, *costs
+        costs = [word for pair in condition.costs.items() for word in pair]
+        values = span_us, entry.owner, entry.new, entry.data, match, header, condition.max_cost, *costs
         return _snapshot(_run(connection, _JOIN, name, *values))
 
     def apply_edits(

@@ -189,43 +189,48 @@ class SqlParticipantBackend:
         span_us: int,
         *,
         match: str,
-        head: str,
-        room: CapacityCondition = ANY_CAPACITY,
+        header: str,
+        condition: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
         Append a member to the list, or begin a list if the path is free. Return the path's state afterwards.
 
         The snapshot's `is_changed` tells whether the member was added. It is not added if the list contains
-        it already. If the table is missing and `head` is not empty, this creates the table, and adds nobody.
+        it already. If the table is missing and `header` is not empty, this creates the table, and adds nobody.
 
         Args:
             entry: the member's id (`owner`), its entry in the list (`new`) and its description (`data`).
             match: a text that an existing list must contain.
-            head: the header of a new list. If it is empty, no list is begun.
-            room: a condition on the capacity that the present members use, which an existing list must meet.
+            header: the header of a new list. If it is empty, no list is begun.
+            condition: a condition on the capacity that the present members use, which an existing list must meet.
         """
         self._backend._is_postgres = _is_postgres(connection)  # for its `notifiers`
-        if head and plain._stored_name(name) != name:
+        if header and plain._stored_name(name) != name:
             path = json.dumps(name)
             if len(path) <= plain._MAX_LISTED:
                 # The row's name is a hash, from which a listing could not get the path back.
-                head = head.replace("{", f'{{"path":{path},', 1)
-        values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": head}
-        values |= {"end": PARTICIPANTS_END, "n0": f"~{entry.owner}", "d0": entry.data, "most": room.max_cost}
-        for index, (substring, cost) in enumerate(room.costs.items()):
+                header = header.replace("{", f'{{"path":{path},', 1)
+        values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": header}
+        values |= {
+            "end": PARTICIPANTS_END,
+            "n0": f"~{entry.owner}",
+            "d0": entry.data,
+            "most": condition.max_cost,
+        }
+        for index, (substring, cost) in enumerate(condition.costs.items()):
             values |= {f"part{index}": substring, f"longer{index}": f"{substring}.", f"cost{index}": cost}
         # These are tried in order, until one has added the member.
         if self._backend.can_batch(connection):
-            statements = ["join", "reuse"] if head else ["join"]
+            statements = ["join", "reuse"] if header else ["join"]
         else:
-            statements = ["append", "make", "reuse"] if head else ["append"]
+            statements = ["append", "make", "reuse"] if header else ["append"]
         for statement in statements:
-            if statement == "reuse" and room.costs and (current := self.read(connection, name)).owner:
+            if statement == "reuse" and condition.costs and (current := self.read(connection, name)).owner:
                 # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a
                 # statement.
                 return current
-            cursor = _run(connection, statement, name, values, len(room.costs))
-            if cursor is NO_TABLE and head:
+            cursor = _run(connection, statement, name, values, len(condition.costs))
+            if cursor is NO_TABLE and header:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
             if snapshot := self._written(connection, name, cursor, is_combined=statement == "join"):

@@ -153,7 +153,8 @@ class LeaseAdmin(BaseAdmin):
         data_by_path: dict[str, bytes] = {}
         for locks in _batches(paths_by_lock):
             read = partial(
-                self.server.record_backend.read_many, wanted={lock: paths_by_lock[lock] for lock in locks}
+                self.server.record_backend.read_many,
+                paths_by_lock={lock: paths_by_lock[lock] for lock in locks},
             )
             data_by_path |= {path: record.data for path, record in self._ask(read).items()}
         return data_by_path
@@ -204,7 +205,9 @@ class LeaseAdmin(BaseAdmin):
         )
         try:
             batches = _batches(_under(root, self._ask(find)))
-            snapshots = [self._ask(partial(backend.read_reservations, lines=lines)) for lines in batches]
+            snapshots = [
+                self._ask(partial(backend.read_reservations, queue_locks=batch)) for batch in batches
+            ]
         except ConfigError:  # a user of plain locks may lack the permissions for records
             if self._finder is None:
                 raise

@@ -58,7 +58,9 @@ class LeaseGroup:
             (run_with_retries(server, GroupReader(server, path).read, deadline.remaining())).checked().members
         )
         if not members:
-            LeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(self._record, deadline, own=path)
+            LeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(
+                self._record, deadline, own_lock_path=path
+            )
         return {id: (member.data, 0, member.token) for id, member in members.items()}
 
     def poll_members(self) -> _GroupPolls:

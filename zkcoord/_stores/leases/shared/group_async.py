@@ -60,7 +60,7 @@ class AsyncLeaseGroup:
         )
         if not members:
             await AsyncLeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(
-                self._record, deadline, own=path
+                self._record, deadline, own_lock_path=path
             )
         return {id: (member.data, 0, member.token) for id, member in members.items()}
 

@@ -135,7 +135,9 @@ class LeaseGroupMember(PersistentEntry):
         members = (await self._call()).members
         if not members:
             store = AsyncLeaseStore(self._server, self.path, DEFAULT_LEASE_S)
-            await store.check_no_other_recipe(self._record, Deadline(DEFAULT_TIMEOUT_S), own=self.path)
+            await store.check_no_other_recipe(
+                self._record, Deadline(DEFAULT_TIMEOUT_S), own_lock_path=self.path
+            )
         if self._id not in members:
             await self._set_reader(text)
             if self._reader and await self._is_first(self._reader):

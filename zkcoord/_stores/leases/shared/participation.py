@@ -118,7 +118,7 @@ class Participation:
         lease_s: float,
         data: str,
         waits: bool,
-        place: WaiterEntry = NEW_WAITER_ENTRY,
+        waiter_entry: WaiterEntry = NEW_WAITER_ENTRY,
         is_wanted: Callable[[], bool] = _always,
     ) -> int | BusyReply:
         """
@@ -126,13 +126,13 @@ class Participation:
         reason.
 
         `data` is the member's description. Without `waits`, the acquire is non-blocking. With it, the store
-        keeps the waiter's entry for ``place.ttl_s``. `is_wanted` returns False once this call is superseded.
+        keeps the waiter's entry for ``waiter_entry.ttl_s``. `is_wanted` returns False once this call is superseded.
         """
         self._data = data
         try:
             if self.paired_owner and self._want == "r":
                 return self._read_under_writer(connection, lease_s, is_wanted)
-            return self._take(connection, lease_s, place.ttl_s if waits else 0.0, is_wanted)
+            return self._take(connection, lease_s, waiter_entry.ttl_s if waits else 0.0, is_wanted)
         except BlockedError as error:
             return BusyReply(_SOON_S, blocked_reason=error.reason)
         # Return a reply, because the connection pool would take an error for an outage.

@@ -107,8 +107,8 @@ class StoredParticipants:
             entry,
             span_us,
             match=join_pattern_of(rule),
-            head=header,
-            room=condition,
+            header=header,
+            condition=condition,
         )
         return self._seen(snapshot)
 

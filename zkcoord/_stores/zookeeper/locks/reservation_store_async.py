@@ -60,7 +60,7 @@ class AsyncZkReservationStore(AsyncZkStore):
     async def check_caller(self) -> None:
         """Do nothing: on ZooKeeper, no database transaction of the caller can block a write."""
 
-    async def read_records(self, purpose: ReadPurpose, limit: SharedDeadline) -> RecordsSnapshot:
+    async def read_records(self, purpose: ReadPurpose, deadline: SharedDeadline) -> RecordsSnapshot:
         """
         Return the reservation's records by path, and the server's time in ms; 0 if that is not needed or unknown.
 
@@ -73,7 +73,7 @@ class AsyncZkReservationStore(AsyncZkStore):
         if purpose == "take":
             reads += [KazooClient.get_async]
         names, *directory_reads = await znodes.read_all(
-            [(path, read) for read in reads], self._client, _rest_of(limit)
+            [(path, read) for read in reads], self._client, _rest_of(deadline)
         )
         if directory_reads and directory_reads[0]:  # the directory was read, and exists
             directory_data, _ = directory_reads[0]
@@ -81,10 +81,10 @@ class AsyncZkReservationStore(AsyncZkStore):
                 raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
         paths = [child for child in children if is_reservation_record(child)]
-        records = await self._records(paths, limit)
+        records = await self._records(paths, deadline)
         try:
             return RecordsSnapshot(
-                records, 0 if purpose == "give back" else await self._now_ms(records, limit)
+                records, 0 if purpose == "give back" else await self._now_ms(records, deadline)
             )
         except ConfigError:  # these credentials may only read
             if purpose != "show":
@@ -104,14 +104,14 @@ class AsyncZkReservationStore(AsyncZkStore):
                 records[path] = record  # mostly, that single read raises the error as one of zkcoord's
         return records
 
-    async def add_first_place(self, head: bytes, tail: bytes, limit: SharedDeadline) -> None:
+    async def add_first_place(self, data_prefix: bytes, data_suffix: bytes, deadline: SharedDeadline) -> None:
         """
         Return None: ZooKeeper cannot add a first place in one request, without the queue lock.
 
         A transaction can neither see that a directory is empty, nor write its own id as a token.
         """
 
-    async def add(self, grant: AsyncGrant, path: str, data: bytes, limit: SharedDeadline) -> None:
+    async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
         """Create a record if `grant` still holds the queue lock on the server. Otherwise raise `GrantLostError`."""
         assert isinstance(grant, AsyncZkGrant)
 
@@ -119,10 +119,10 @@ class AsyncZkReservationStore(AsyncZkStore):
             writes.check(join(self._path, grant.name), -1)
             writes.create(path, data)
 
-        if not await znodes.transaction_async(write, client=self._client, timeout=_rest_of(limit)):
+        if not await znodes.transaction_async(write, client=self._client, timeout=_rest_of(deadline)):
             raise GrantLostError(self._path, grant.token, LossReason.DELETED.value)
 
-    async def remove(self, path: str, found: StoredRecord, limit: SharedDeadline) -> int | None:
+    async def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
         Delete a record if it still has the version that was read, and return the server's time in ms.
 
@@ -130,39 +130,39 @@ class AsyncZkReservationStore(AsyncZkStore):
         """
 
         def write(writes: TransactionRequest) -> None:
-            writes.set_data(path, b"", found.version)  # checks the version, and its result shows the time
+            writes.set_data(path, b"", expected.version)  # checks the version, and its result shows the time
             writes.delete(path)
 
-        results = await znodes.transaction_results_async(write, self._client, _rest_of(limit))
+        results = await znodes.transaction_results_async(write, self._client, _rest_of(deadline))
         return None if results is None else int(results[0].mtime)
 
     def for_lock(self, lock_path: str) -> AsyncZkStore:
         """Return the store of another lock on the same servers."""
         return AsyncZkStore(self.driver, self._client, lock_path)
 
-    async def queue_head_id(self, holder: str, limit: SharedDeadline) -> str | None:
+    async def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
         """
         Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
         """
-        head = next(iter(ordered_members(await self.children(self._path, limit))), None)
-        (head_record,) = await self.read([join(self._path, head)], limit) if head else [None]
+        head = next(iter(ordered_members(await self.children(self._path, deadline))), None)
+        (head_record,) = await self.read([join(self._path, head)], deadline) if head else [None]
         return head if head_record and has_holder_name(holder, head_record.data) else None
 
-    async def remove_queue_head(self, turn: str, limit: SharedDeadline) -> None:
+    async def remove_queue_head(self, head_id: str, deadline: SharedDeadline) -> None:
         """Free the queue lock by deleting the znode that `queue_head_id` has named, if it still exists."""
-        await self.delete(join(self._path, turn), None, limit)
+        await self.delete(join(self._path, head_id), None, deadline)
 
-    async def sample_nearby_records(self, limit: SharedDeadline) -> RecordsSnapshot:
+    async def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
         """
         Return the records of a few random reservations with the same parent path as this one, and the server's time.
         """
-        siblings = await self._below([parent(parent(self._path))], limit)
-        children = await self._below(_random.sample(siblings, min(len(siblings), _SAMPLE)), limit)
-        nodes = await self._each(KazooClient.get_async, filter(is_reservation_record, children), limit)
+        siblings = await self._below([parent(parent(self._path))], deadline)
+        children = await self._below(_random.sample(siblings, min(len(siblings), _SAMPLE)), deadline)
+        nodes = await self._each(KazooClient.get_async, filter(is_reservation_record, children), deadline)
         records = {
             path: StoredRecord(data or b"", stat.version, stat.mtime) for path, (data, stat) in nodes.items()
         }
-        return RecordsSnapshot(records, await self._now_ms(records, limit))
+        return RecordsSnapshot(records, await self._now_ms(records, deadline))
 
     async def _below(self, paths: list[str], deadline: SharedDeadline) -> list[str]:
         """Return the paths of the children of the directories at `paths`. Very large directories are left out."""
