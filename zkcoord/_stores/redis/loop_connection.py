@@ -122,8 +122,7 @@ class RedisLoopConnection:
         while True:
             try:
                 reply = self._connection.read_response(disconnect_on_error=False)
-            except self._errors.NoScriptError as error:
-                error.__traceback__ = None  # so that no cycle keeps the callers' variables alive
+            except self._errors.NoScriptError:
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
                 if isinstance(error.__context__, _WOULD_WAIT):
