@@ -473,6 +473,7 @@ class JobTimer:
             state.is_in_outage = True
             self._end_poll(start, RETRY_PAUSE_S)
             return
+        state.is_in_outage = False
         # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
         state.entry.log_error("scheduler.not_scheduled", "cannot be scheduled", error)
         self._end_poll(start, None)
