@@ -95,6 +95,7 @@ def read_events(
     except NoAuthError as error:
         raise ConfigError(f"these credentials may not read {directory}: add --auth") from error
     paths = [f"{directory}/{name}" for name in sorted(names, reverse=True)]
+    seen: set[bytes] = set()
     for name, reply in read_each(client, get_data, paths):
         try:
             data, _ = reply_of(reply, deadline)
@@ -103,6 +104,9 @@ def read_events(
         except NoAuthError:
             unreadable.append(name)
             continue
+        if data in seen:  # its writer has stored it again after a lost reply
+            continue
+        seen.add(data)
         fields = json_object(data) or {}
         path = fields.get("path")
         if is_below(path, root):

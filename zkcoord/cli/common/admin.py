@@ -493,6 +493,7 @@ class ZkAdmin(BaseAdmin):
         self.coordinator = coordinator
         self._reader: LockReader | None = None  # keeps the locks between refreshes; None before the first
         self._events: set[str] | None = None  # the names in the history at the last `new_events`
+        self._event_names: dict[bytes, str] = {}  # the name of each returned event that is still stored
         self._places: list[str] = []  # the paths of the reservations' records that `locks` has seen
         # The znodes that `queues` has seen with a child called "members", as a partitioner has.
         self._with_members: list[str] = []
@@ -536,7 +537,13 @@ class ZkAdmin(BaseAdmin):
         new_names = () if self._events is None else names - self._events
         nodes = read_nodes(self.client, [f"{directory}/{name}" for name in new_names], self.deadline)
         self._events = names
-        return [json_object(data) or {} for data, _ in nodes.values()]
+        self._event_names = {data: name for data, name in self._event_names.items() if name in names}
+        events = []
+        for path, (data, _) in nodes.items():
+            if data not in self._event_names:  # else its writer has stored it again after a lost reply
+                self._event_names[data] = path.removeprefix(f"{directory}/")
+                events.append(json_object(data) or {})
+        return events
 
     def load_connections(self) -> None:
         """Ask the servers which clients are alive, unless the deadline has passed."""

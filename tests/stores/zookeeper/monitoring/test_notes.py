@@ -203,6 +203,18 @@ def test_only_a_few_losses_wait_to_be_written(ask, coordinator, monkeypatch):
     assert list(range(10)) == sorted(event["token"] for event in ask("history", "/a"))
 
 
+def test_event_is_shown_once_after_a_lost_reply(ask, zk, coordinator, embedded_server, state):
+    zk.ensure_path(f"{state}/history")
+    coordinator.connect(PATIENCE_S)
+    with embedded_server.faults.cut_after(operation="create*", path="*/history/e-*"):
+        for _ in range(2):  # These are two events, which differ only in their time.
+            coordinator.notes.record("lost", "/a", 7)
+            coordinator.notes.flush(PATIENCE_S)
+
+    assert 3 == len(zk.get_children(f"{state}/history"))
+    assert [7, 7] == [event["token"] for event in ask("history", "/a")]
+
+
 def test_events_that_may_not_be_read_are_told(hosts, zk, state, capsys):
     zk.ensure_path(f"{state}/history")
     acl = [make_digest_acl("somebody", "else", all=True)]
