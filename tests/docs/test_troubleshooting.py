@@ -57,5 +57,5 @@ def test_each_reason_of_a_loss_is_explained():
 
 
 def test_the_check_reads_headings_and_tables_and_can_fail():
-    assert {"grant.dropped", "its max_hold is over", *OF_OTHERS} <= set(quoted_messages())
+    assert {"grant.dropped", "its max_hold has expired", *OF_OTHERS} <= set(quoted_messages())
     assert not is_in_the_code("the semaphore has 4 permits, never 5")

@@ -171,7 +171,7 @@ def test_a_thread_is_left_running(zk_default):
 def test_it_is_back():
     is_over.set()
     threads[0].join()
-    assert "the test that started this thread is over" in errors[0]
+    assert "the test that started this thread has finished" in errors[0]
     assert "LOST" == grants[0].status
     assert Coordinator.of() is before
     assert "ZKCOORD_HOSTS" not in os.environ

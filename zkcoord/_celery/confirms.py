@@ -13,7 +13,7 @@ from zkcoord._runtime.signals import ignoring_errors
 
 NO_CONFIRMS = (
     "a unique task on an AMQP broker needs confirm_publish, since a message that the broker refuses or loses would"
-    " block its key until unique_ttl is over: set Celery's broker_transport_options = {'confirm_publish': True},"
+    " block its key until unique_ttl expires: set Celery's broker_transport_options = {'confirm_publish': True},"
     " or set it to False to accept that"
 )
 

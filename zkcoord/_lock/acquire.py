@@ -49,7 +49,7 @@ HELD_BY_TASK = (
     "a task that holds the lock or is ahead in its queue cannot continue while this call blocks its event loop: in"
     " coroutines, use the lock for asyncio, whose name begins with Async"
 )
-_OVERLAP = "has only some of these paths: take them all at once, or open the transaction inside the lock"
+_OVERLAP = "has only some of these paths: acquire them all at once, or open the transaction inside the lock"
 
 # Lets only one thread at a time take over a lock from a transaction. A forked child gets it unlocked.
 _taking_over = Mutex()
@@ -347,9 +347,7 @@ class BaseAcquire:
         if hold.is_held_by_other_task:
             raise AlreadyHeldError(self.spec.display_path, HELD_BY_TASK)
         if not has_all_paths:
-            reason = (
-                "this owner holds some of these paths already, or took them one by one; release them first"
-            )
+            reason = "this owner holds some of these paths already, or acquired them one by one; release them first"
             raise AlreadyHeldError(self.spec.display_path, reason)
         if not self.spec.is_reentrant:
             reason = "this owner holds it already, and the lock is not reentrant"

@@ -23,7 +23,9 @@ def explain_overload[E: ZkCoordError](error: E, path: str, waited_s: float, clie
     Also log a warning, since a program that retries would hide the error.
     """
     cause = "the server answers, but this process was too busy"
-    hint = f"{path} may be free: take fewer locks at a time, do not block the event loop, or allow more time"
+    hint = (
+        f"{path} may be free: acquire fewer locks at a time, do not block the event loop, or allow more time"
+    )
     error.args = (f"the lock was not acquired within {waited_s:.2f} s: {cause}",)
     error.__notes__ = [hint]
     if clock.now() >= _warns_from.get(client, float("-inf")):

@@ -18,7 +18,7 @@ from zkcoord._runtime.private_names import warn_missing
 ANYIO_CANCEL_MESSAGE = "cancel scope"
 
 #: The features that the warning names as degraded. Each follows the word "cannot".
-_SPARING = "spare the cleanup of a cancelled block"
+_SPARING = "shield the cleanup of a cancelled block"
 _ENDING = "cancel the tasks within a block again"
 
 _is_checked = False

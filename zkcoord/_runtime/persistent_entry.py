@@ -99,7 +99,7 @@ class PersistentEntry(ABC):
             ForeignProcessError: the entry belongs to the parent of this process.
         """
         if self.is_inherited:
-            raise process.foreign_process_error(self._pid, "this keeper")
+            raise process.foreign_process_error(self._pid, "this kept znode or group member")
         if not is_change:
             self._pid = os.getpid()
             self._data = data

@@ -96,7 +96,7 @@ def test_session_that_ends_before_a_cut_off_server_notices():
     short = [replace(server, negotiated_s=6.0) for server in HEALTHY]
 
     assert "warning" == levels(short, asked_s=6.0)["session timeout"]
-    assert "for up to 4 s beside the next holder" in text(short, "session timeout", asked_s=6.0)
+    assert "for up to 4 s after the next holder has the lock" in text(short, "session timeout", asked_s=6.0)
     assert "ok" == levels(HEALTHY)["session timeout"]
 
 

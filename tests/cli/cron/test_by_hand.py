@@ -73,7 +73,7 @@ def test_run_that_is_done_is_repeated_only_with_again_and_only_once(by_hand, sto
     assert (0, "ran\n", "") == by_hand(text, "08T03:00", CODE="0")
     code, out, err = by_hand(text, "08T09:00", ZKCOORD_CRON_AGAIN="1")
     assert (0, "", 1) == (code, out, err.count("\n"))
-    assert "not run here: JOB for 2027-01-08T01:30Z is already settled (done)" in err
+    assert "not run here: JOB for 2027-01-08T01:30Z has already ended (done)" in err
     assert (3, "ran\n", "") == by_hand(text, "08T09:00", "--again", CODE="3")
     assert ["failed", "done"] == [run["state"] for run in stored()["runs"]]
 

@@ -440,7 +440,7 @@ def test_tells_a_person_at_a_terminal_what_it_waits_for_and_why_nothing_ran(coor
     assert 0 == terminal.finish()[0]
 
     code, shown = cli.on_terminal(hosts, command=command).finish()
-    assert (0, True) == (code, b"is already settled (done)" in shown)
+    assert (0, True) == (code, b"has already ended (done)" in shown)
 
 
 def test_tells_a_person_at_a_terminal_why_a_failed_command_begins_again(hosts, path):

@@ -37,7 +37,12 @@ CASES = [
         [[Request("search", 0, True, "status 503")]],
         "status 503",
     ),
-    (checks.shared_locks, [["grant.lost path='/a'"]], [["", "up\n/a: both would be inside"]], "/a"),
+    (
+        checks.shared_locks,
+        [["grant.lost path='/a'"]],
+        [["", "up\n/a: both would run under it at the same time"]],
+        "/a",
+    ),
     (checks.job_alarms, [[ended(0)]], [[ended(0), ended(1, "/backup missing")]], "/backup missing"),
     (checks.job_alarms, [[ended(0)]], [[ended(0, err="a warning")]], "a warning"),
     (checks.growth, [LEVELS, LEVELS, 2], [LEVELS, LEVELS._replace(connections=27), 2], "connections"),

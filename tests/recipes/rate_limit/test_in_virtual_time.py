@@ -122,7 +122,8 @@ def test_a_try_behind_a_dead_creator_of_the_record_is_refused_in_time(virtual, m
         limit_of(memory).acquire(timeout=0)
     assert virtual.now - began < 5.3
     assert 0 == raised.value.retry_after
-    assert ["/rate: a caller ahead is slow, or has died"] == raised.value.__notes__
+    note = "/rate: another caller that creates the rate limit's record is slow, or has died"
+    assert [note] == raised.value.__notes__
     assert start(virtual, memory).result() - began < 11
 
 

@@ -117,9 +117,11 @@ def test_deadlock_of_named_owners_is_possible_and_never_certain(anywhere, path, 
 
     assert (1, [False, False]) == (code, [step["certain"] for step in json.loads(out)])
     assert (0, "[]\n") == certain[:2]
-    assert [f"may wait for {path}/b", f"may wait for {path}/a", "is that of step 1: a possible deadlock"] == [
-        line.split("\t")[7] for line in why.splitlines()[1:]
-    ]
+    assert [
+        f"may wait for {path}/b",
+        f"may wait for {path}/a",
+        "is the same process as in step 1: a possible deadlock",
+    ] == [line.split("\t")[7] for line in why.splitlines()[1:]]
 
 
 def test_cycle_that_another_thread_ends_meanwhile_is_no_deadlock(anywhere, path, zkcoord, monkeypatch):

@@ -133,7 +133,7 @@ USERS = {
 def test_list_that_a_loop_has_built_works_only_where_it_was_meant(tmp_path, make):
     files = [tmp_path / "ada", tmp_path / "bob"]
     first, last = [make(lambda: sqlite3.connect(files[number])) for number in range(2)]  # noqa: B023
-    with pytest.raises(ConfigError, match="a variable of a loop"):
+    with pytest.raises(ConfigError, match="a loop variable that has changed"):
         first()
     last()
 
@@ -183,7 +183,7 @@ def test_loop_over_servers_is_refused(servers, was_used):
         locks.append(SqlLock("/a", client=lambda: servers[0].connect(port)))  # noqa: B023
         if was_used:
             take(locks[-1])
-    with pytest.raises(ConfigError, match="a variable of a loop"):
+    with pytest.raises(ConfigError, match="a loop variable that has changed"):
         take(locks[0])
 
 
@@ -265,5 +265,5 @@ def test_loop_inside_a_request_is_refused(tmp_path):
         files = [tmp_path / "ada", tmp_path / "bob"]
         return [*(SqlLock("/a", client=lambda: sqlite3.connect(files[number])) for number in range(2))]  # noqa: B023
 
-    with pytest.raises(ConfigError, match="a variable of a loop"):
+    with pytest.raises(ConfigError, match="a loop variable that has changed"):
         take(view()[0])

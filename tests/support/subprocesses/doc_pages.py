@@ -22,7 +22,7 @@ CONSOLE_LANGUAGES = frozenset({"console", "bash", "sh", "shell", "text"})
 LOCAL_REDIS = "redis://localhost:6379"
 
 #: In the error for a second caller on the thread of a lock's holder. No program of the manual may get it.
-SHARED_LOCK = "both would be inside"
+SHARED_LOCK = "both would run under it at the same time"
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ UNAVAILABLE_TEXT = "the server was unavailable"
 
 _REJECTS = (
     "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
-    " client= leads to"
+    " client= connects to"
 )
 _NO_FILE = (
     "the server rejects this client: SQLite cannot open its file. Create its directory, and let this user"

@@ -45,10 +45,8 @@ from zkcoord.errors import ConfigError
 type Marks = Sequence[object]
 
 _REMEDY = "pass a URL, or functools.partial(connect, dsn)"
-_MOVED = (
-    f"the function{{}} now leads to another database than before, so a lock could get two holders: {_REMEDY}"
-)
-_IN_LOOP = f"the function{{}} reads a variable of a loop that has gone on, so a lock could get two holders: {_REMEDY}"
+_MOVED = f"the function{{}} now connects to another database than before, so a lock could get two holders: {_REMEDY}"
+_IN_LOOP = f"the function{{}} reads a loop variable that has changed since, so a lock could get two holders: {_REMEDY}"
 _DOUBT = (
     "a variable of the function{} has changed, and its locks follow that. After a failover or with a new password,"
     f" this is right. If it names another database, a lock can get two holders: {_REMEDY}"

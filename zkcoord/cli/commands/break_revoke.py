@@ -58,10 +58,10 @@ def break_(settings: CliSettings, path: str, token: int, reason: str | None, yes
     On ZooKeeper, the next waiter gets the lock immediately, and a zkcoord holder is notified a round trip later. On
     Redis and SQL, the next waiter gets it when the lease expires, and the holder is notified at its next renewal.
 
-    The old holder is not stopped. With kazoo and Curator, it may never be notified, and keeps running beside the new
-    holder. So ask it for the lock first (`zkcoord revoke`), or stop its process. Data is safe only if each write checks
-    the fencing token. If the holder has an open database transaction, stop its process: a break frees none of its rows,
-    and the next holder would wait for them.
+    The old holder is not stopped. With kazoo and Curator, it may never be notified, and keeps running at the same time
+    as the new holder. So ask it for the lock first (`zkcoord revoke`), or stop its process. Data is safe only if each
+    write checks the fencing token. If the holder has an open database transaction, stop its process: a break frees none
+    of its rows, and the next holder would wait for them.
 
     You see whether the holder is alive and who the next waiter is before you confirm. If the holder is cut off, you can
     also wait: it loses the lock when its session ends.
@@ -123,7 +123,7 @@ def revoke(
     The request reaches commands under `zkcoord run`, leaders and shards in `run`, programs that use `grant.on_revoke`,
     functions under `@once` that are coroutines or take `grant=`, and Curator's revocable locks. Others ignore it.
     With --then-break, they lose the lock after --wait, but may run on for a moment, or longer if their library does not
-    tell them.
+    notify them.
 
     \b
     Exit code:
@@ -196,7 +196,8 @@ def _holders(admin: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Memb
         )
     elif any(admin.is_held_without_queue(holder, path) for holder in holders):
         say(
-            f"{path_text(path)} is held, but this kind of lock cannot be taken back; `zkcoord holders` shows the holder"
+            f"{path_text(path)} is held, but this kind of lock cannot be broken or revoked; `zkcoord holders` shows"
+            " the holder"
         )
     elif matching_holders:
         return queue, matching_holders

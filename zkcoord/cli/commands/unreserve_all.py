@@ -40,7 +40,7 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
             for place in places:
                 click.echo(f"{path_text(parent(place.path))}: {place.holder}", err=True)
             if not confirm(
-                f"Free these places, {len(places)} in all? Their holders are not told, and may still run."
+                f"Free these places, {len(places)} in all? Their holders are not notified, and may still run."
             ):
                 return exit_codes.FAILED
         freed_rows: list[ViewRow] = []

@@ -66,7 +66,7 @@ def summarize_chain(
     blockers = blockers or [link for link in first_visits if not link.waits_for]
     if not blockers:
         sentence = "Each of these processes waits for a lock, but no deadlock is known."
-        return Summary((sentence,), "look again in a moment", command_for("why", links[0].holder))
+        return Summary((sentence,), "check again in a moment", command_for("why", links[0].holder))
     blockers.sort(key=lambda link: not _is_leaving(link.holder))
     blocker_set = set(blockers)
     if any(link.is_wait_uncertain for link in links if link not in blocker_set):
@@ -168,7 +168,7 @@ def _next_step(holders: list[Member]) -> tuple[str, str]:
     """
     first_holder = holders[0]
     if _is_leaving(first_holder) or not first_holder.holds:
-        return "wait, and look again", command_for("holders", first_holder)
+        return "wait, and check again", command_for("holders", first_holder)
     logs_hint = f"look at {'its' if len(holders) == 1 else 'their'} logs"
     if is_permanent(first_holder) and first_holder.kind != "key":
         return "if its process has ended, break the lock", command_for("break", first_holder)
@@ -275,7 +275,7 @@ def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member])
         length = "" if left_s is None else f" for another {views.age_text(math.ceil(left_s))}"
         sentences.append(f"It is {pause.label}{reason}{length}.")
         return Summary(tuple(sentences), "to end the pause now", command_to_end(pause))
-    hint = "after that, look again" if rate_limit.error else "starts end by themselves; to look again"
+    hint = "after that, check again" if rate_limit.error else "starts end by themselves; to check again"
     return Summary(tuple(sentences), hint, command_for("why", rate_limit))
 
 
@@ -283,15 +283,15 @@ def summarize_reservation(holders: tuple[Member, ...]) -> Summary:
     """Return the summary of a reservation. `holders` are its pauses and places; if it has none, its first waiter."""
     first = holders[0]
     if not first.holds:
-        hint = "if that has died, the next one goes on when its session or lease ends"
+        hint = "if that has died, the next one continues when its session or lease ends"
         return Summary(
             (f"All places are free, and {member_in_sentence(first)} is next.",),
             hint,
             command_for("holders", first),
         )
     if first.kind == "pause":
-        return Summary((f"The reservation is {first.label}.",), "to let it go on", command_to_end(first))
-    sentence = "A place needs no process: it ends when it is given back, or when its time is over."
+        return Summary((f"The reservation is {first.label}.",), "to resume it", command_to_end(first))
+    sentence = "A place needs no process: it ends when it is released or expires."
     return Summary(
-        (sentence,), "if the oldest holder's work is over, give back its place", command_to_end(first)
+        (sentence,), "if the oldest holder's work is done, release its place", command_to_end(first)
     )

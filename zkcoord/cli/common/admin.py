@@ -100,7 +100,7 @@ SLOW_S = 1.5
 #: By recipe, what to say about a path at which processes wait, although it is not a lock.
 _NO_LOCKS = {
     "work-queue": "a work queue, not a lock: `zkcoord queues` shows its backlog",
-    "barrier": "a barrier, not a lock: it is shut, and its waiters go on when a program opens it",
+    "barrier": "a barrier, not a lock: it is shut, and its waiters continue when a program opens it",
     "double-barrier": "a double barrier, not a lock: its members wait until all have entered, or want to leave",
 }
 

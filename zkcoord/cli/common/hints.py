@@ -24,7 +24,7 @@ PHRASES = {
     "verify_certs=False": "--no-verify-certs",
     "check_hostname=False": "--no-check-hostname",
     "use rediss:// or ssl=True": "use rediss://",
-    "that client= leads to": "that --hosts leads to",
+    "that client= connects to": "that --hosts connects to",
     ", or as sentinel_kwargs= of redis-py's Sentinel": "",
     "a plain lock of the default dialect": "`zkcoord run` without --shared, --exclusive, --permits or --dialect",
     "the .read or .write of a read/write lock": "`zkcoord run --shared` or `--exclusive`",

@@ -173,7 +173,7 @@ class Controls:
     def _ask(self, verb: Literal["revoke", "break"]) -> None:
         """Ask the user to confirm an action on the selected holder, or set a message that says why it is impossible."""
         if verb == "revoke" and not self.can_revoke:
-            self.message = "only ZooKeeper can ask a holder; x breaks the lock"
+            self.message = "only ZooKeeper can ask a holder to release the lock; x breaks it"
             return
         chosen = self.page.chosen
         holders = (

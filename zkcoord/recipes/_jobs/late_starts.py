@@ -37,6 +37,6 @@ def late_start_warning(path: str, slot: Slot, allowed_s: float, last: JobAttempt
         hint = f"If the timer follows the variable CRON_TZ, begin the slot with CRON_TZ={zone}."
     return (
         f"not run: {path} was started at {datetime.fromtimestamp(slot.asked, UTC):%a %Y-%m-%d %H:%M:%SZ}, but the last"
-        f" time of its schedule {schedule} was {slot.name}, and that run needs no other. {hint} If starts are late on"
-        " purpose, say by how much with --late or late="
+        f" time of its schedule {schedule} was {slot.name}, and that slot has already ended. {hint} If starts are late"
+        " on purpose, say by how much with --late or late="
     )

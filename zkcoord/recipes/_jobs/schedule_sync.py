@@ -111,8 +111,8 @@ class ScheduleSync:
             self._warn(
                 "scheduler.schedule_disputed",
                 f"the job keeps the schedule {stored_schedule} of other hosts, but this host has"
-                f" {own_schedule}: it does not run the job until those hosts are gone. Unless a deployment is under"
-                " way, give all hosts the same schedule and time zone",
+                f" {own_schedule}: it does not run the job until those hosts are gone. Unless a deployment is in"
+                " progress, give all hosts the same schedule and time zone",
                 schedule=stored_schedule,
                 own_schedule=own_schedule,
             )

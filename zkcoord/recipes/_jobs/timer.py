@@ -415,8 +415,8 @@ class JobTimer:
                 logging.ERROR,
                 "scheduler.call_hung",
                 f"the call for {run.pending_run.slot.name} still runs after"
-                f" max_hold={state.entry.unstoppable_after_s:g}, and cannot be stopped: the job goes on"
-                f" without it (hung call {len(state.hung)} of at most {MOST_HUNG})",
+                f" max_hold={state.entry.unstoppable_after_s:g}, and cannot be stopped: the job continues without it"
+                f" (hung call {len(state.hung)} of at most {MOST_HUNG})",
                 slot=run.pending_run.slot.name,
                 hung=len(state.hung),
             )

@@ -299,7 +299,9 @@ class AsyncWriter(AsyncSharedWorker):
                     data = snapshot.encode([], [], calls[0].windows)
                     await self._store.add(grant, path, data, self._request_deadline())
         except AcquireTimeoutError, GrantLostError:
-            self._mark_heard(calls, "a caller ahead is slow, or has died")
+            self._mark_heard(
+                calls, "another caller that creates the rate limit's record is slow, or has died"
+            )
             self._lost_races += 1
             await backoff_async(self._lost_races)
         else:

@@ -179,7 +179,9 @@ class PlaceAcquisition:
             ):
                 break  # the holder of the queue lock allows fewer places, and is right to wait
             if self._patience.is_over:
-                detail = "a place is free, but a caller ahead does not take it; it may have died"
+                detail = (
+                    "a place is free, but a caller ahead in the queue has not acquired it; it may have died"
+                )
                 raise AcquireTimeoutError(self._path, self._patience.limit_s or 0.0, detail=detail)
             try:
                 result = self._queue_for_place(min(queue_wait_s, self._patience.positive()))

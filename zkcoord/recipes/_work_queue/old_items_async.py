@@ -152,5 +152,5 @@ def _write(moves: list[tuple[str, str, znodes.Znode]], writes: Any) -> None:
 def _unfinished(path: str) -> ConnectionLostError:
     """Return the error for a conversion that has reached its deadline."""
     return ConnectionLostError(
-        f"the time was up while the items of an earlier release in {path} were converted: the next call continues"
+        f"the timeout expired while the items of an earlier release in {path} were converted: the next call continues"
     )

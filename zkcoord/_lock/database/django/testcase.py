@@ -26,7 +26,9 @@ def count_testcase_blocks(connection: Any) -> int:
     try:
         return max((depth for depth, block in enumerate(blocks, 1) if block._from_testcase), default=0)
     except AttributeError:
-        warn_missing("django", "Atomic._from_testcase", "tell the blocks of a TestCase from the program's")
+        warn_missing(
+            "django", "Atomic._from_testcase", "distinguish the blocks of a TestCase from the program's"
+        )
         return 0
 
 

@@ -264,7 +264,7 @@ def _why_shared(transaction: SqlAlchemyTransaction, root: Any, acquire_id: Acqui
     if transaction.owner_kind == "connection":
         return "has been joined by a session" if is_joined_by_session(root.connection) else ""
     if root.session.is_active and not will_commit(root.session):
-        return "has joined that of a Connection, as in a test"
+        return "has joined the transaction of a Connection, as in a test"
     # After a rollback inside the block of ``begin()`` or ``begin_nested()``, each later use of the session would fail.
     # But SQLAlchemy also sets the origin BEGIN if the transaction began with a savepoint.
     if root.origin.name == "BEGIN" or root.session.in_nested_transaction():
