@@ -103,7 +103,7 @@ def test_longest_slot_runs_once_whatever_its_characters(coordinator, root):
 
 
 def test_output_beyond_the_limit_is_passed_on_whole(monkeypatch, capfd):
-    monkeypatch.setattr(output, "MOST_HELD_BYTES", 10)
+    monkeypatch.setattr(output, "MAX_HELD_BYTES", 10)
     with output.BufferedOutput(is_held=False, is_kept=True) as held:
         for written, shown in ("held ", ""), ("too much ", "held too much "):
             os.write(2, written.encode())

@@ -58,10 +58,10 @@ def busy_store(request, monkeypatch):
     def fail(grant):
         raise RuntimeError("could not connect to the server of the accounting department")
 
-    monkeypatch.setattr("zkcoord._lock.identity._host", lambda: HOST)
-    identity._head.cache_clear()  # it has the host's name
+    monkeypatch.setattr("zkcoord._lock.identity._host_name", lambda: HOST)
+    identity._data_prefix.cache_clear()  # it has the host's name
     with ExitStack() as stack:
-        stack.callback(identity._head.cache_clear)
+        stack.callback(identity._data_prefix.cache_clear)
         if request.param == "redis":
             hosts = f"redis://127.0.0.1:{stack.enter_context(Redis()).port}"
         else:

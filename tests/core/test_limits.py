@@ -62,7 +62,7 @@ def test_a_limit_that_does_not_suit_has_an_error_that_says_why(weight, asked, re
 
 
 def test_the_limit_that_was_seen_longest_ago_makes_room(monkeypatch):
-    monkeypatch.setattr(limits, "_MOST_SEEN", 2)
+    monkeypatch.setattr(limits, "_MAX_SEEN", 2)
     seen = limits.SeenLimits()
 
     for path, limit in (("/a", 1), ("/b", 2), ("/a", 3), ("/c", 4)):

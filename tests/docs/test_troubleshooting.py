@@ -53,7 +53,7 @@ def test_quoted_message_is_in_the_code(message):
 
 
 def test_each_reason_of_a_loss_is_explained():
-    assert set() == set(zkcoord.errors._LOSSES.values()) - set(quoted_messages())
+    assert set() == set(zkcoord.errors._LOSS_TEXTS.values()) - set(quoted_messages())
 
 
 def test_the_check_reads_headings_and_tables_and_can_fail():

@@ -17,7 +17,7 @@ from zkcoord import AcquireTimeoutError, AsyncZkLock, AsyncZkReadWriteLock, Conn
 from zkcoord._runtime.callbacks import wait_logged
 from zkcoord._stores.leases.backend import BusyReply
 from zkcoord._stores.leases.lease import Lease
-from zkcoord._stores.zookeeper.session.join_limit import MOST_JOINING
+from zkcoord._stores.zookeeper.session.join_limit import MAX_JOINING_TASKS
 from zkcoord.server import EmbeddedServer
 from zkcoord.znodes import Deadline
 
@@ -250,7 +250,7 @@ def test_lease_is_urgent_only_once_it_has_its_hold(memory):
 
 @pytest.mark.timing
 class TestZooKeeper:
-    CROWD = 2 * MOST_JOINING
+    CROWD = 2 * MAX_JOINING_TASKS
 
     @pytest.fixture
     def server(self):
@@ -297,12 +297,12 @@ class TestZooKeeper:
         assert all([grant.release() for grant in grants])
 
     def test_timeout_names_the_process_and_warns_once(self, locks, caplog):
-        crowd = locks(3 * MOST_JOINING)  # the second third may still get through
+        crowd = locks(3 * MAX_JOINING_TASKS)  # the second third may still get through
         results = asyncio.run(batch(crowd, lambda: time.sleep(0.012), timeout=1.0))
         wait_logged(PATIENCE_S)
 
         assert {(ConnectionLostError, True)} == {
-            (type(one), TOO_BUSY in str(one)) for one in results[MOST_JOINING:] if one is not True
+            (type(one), TOO_BUSY in str(one)) for one in results[MAX_JOINING_TASKS:] if one is not True
         }
         assert 1 == len(overload_warnings(caplog))
 
@@ -338,7 +338,7 @@ class TestZooKeeper:
         errors = asyncio.run(main())
 
         assert {(ConnectionLostError, False)} == {(type(one), TOO_BUSY in str(one)) for one in errors}
-        assert proxy.requests[Op.CREATE2] <= MOST_JOINING
+        assert proxy.requests[Op.CREATE2] <= MAX_JOINING_TASKS
 
     def test_limit_of_a_recipe_is_kept(self, client, proxy):
         writers = [AsyncZkReadWriteLock(f"/{number}", client=client).write for number in range(20)]

@@ -511,6 +511,6 @@ def test_items_of_a_work_queue_leave_their_own_grants(coordinator, path):
                 items.append(await (await queue.claim()).__aenter__())
             for count, number in enumerate(ORDER, 1):
                 await items[number].__aexit__(None, None, None)
-                assert set(ORDER[:count]) == released([item._scope for item in items])
+                assert set(ORDER[:count]) == released([item._block_grant for item in items])
 
     asyncio.run(main())

@@ -216,7 +216,7 @@ def test_hostile_data_can_always_be_described(data):
 
 
 def test_the_boot_is_the_same_at_every_look():
-    assert identity._boot() == identity._boot()
+    assert identity._boot_id() == identity._boot_id()
 
 
 def test_each_task_is_an_owner_of_its_own_and_stays_it():

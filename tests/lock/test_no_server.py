@@ -30,7 +30,7 @@ def refused_hosts():
 )
 def test_the_warning_names_the_address_and_its_source(store, source, refused_hosts, monkeypatch, caplog):
     hosts = ADDRESSES[store].format(refused_hosts)
-    monkeypatch.setattr(service, "_SAID_AFTER_S", 0.0)
+    monkeypatch.setattr(service, "_OUTAGE_WARNING_AFTER_S", 0.0)
     monkeypatch.setattr(coordinator, "DEFAULT_HOSTS", refused_hosts)
     monkeypatch.delenv("ZKCOORD_HOSTS", raising=False)
     if source == "ZKCOORD_HOSTS":

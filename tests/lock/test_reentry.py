@@ -444,7 +444,7 @@ def test_copy_stays_strict(store):
 
 @pytest.mark.parametrize("is_released", [True, False])
 def test_nothing_is_kept_of_a_lost_hold(store, is_released):
-    tables = reentry.sets_by_lost_hold, reentry._seen_by
+    tables = reentry.sets_by_lost_hold, reentry._runners_by_seen_loss
     first = lock(reentrant="strict" if is_released else True).acquire()
     hold, lost = weakref.ref(first._hold), first._background_worker.lost_holds
     if is_released:

@@ -20,7 +20,7 @@ HOOK = re.compile(r"\b(reraise_if_from_handler|forward_to_main_greenlet|is_from_
 EXEMPT = {
     "no handler runs on its thread, which does not exist under gevent": [
         "_stores/zookeeper/session/owned.py:_connect_attempt",
-        "_stores/zookeeper/session/owned.py:_pass_on",
+        "_stores/zookeeper/session/owned.py:_send_user_requests",
     ],
     "it raises every error that is no answer of the database": [
         "_stores/sql/backend.py:renew_many",
@@ -42,7 +42,7 @@ EXEMPT = {
     ],
     "only commands call it": [
         "_stores/sql/__init__.py:wrong_store_warning",
-        "_stores/sql/health.py:_check_rights",
+        "_stores/sql/health.py:_check_privileges",
     ],
     "it catches what it has just raised": ["_runtime/asyncio_names.py:_clean_up_after"],
     "it guards a logging handler, which may drop the exception itself": ["_runtime/callbacks.py:_work"],

@@ -34,7 +34,7 @@ SECRETS = [
 
 @pytest.mark.parametrize("secret", SECRETS, ids=range(len(SECRETS)))
 def test_no_setting_shows_a_secret(secret, monkeypatch, tmp_path, capsys, caplog):
-    monkeypatch.setattr(settings, "_said", set())
+    monkeypatch.setattr(settings, "_logged_warnings", set())
     caplog.set_level(logging.DEBUG, "zkcoord")
     look_up, shown = socket.getaddrinfo, {}
     pem, file = tmp_path / "both.pem", tmp_path / "secret"

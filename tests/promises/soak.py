@@ -137,7 +137,7 @@ class Soak:
         wait_until(lambda: all(coordinator.session().is_connected for coordinator in self._coordinators))
         wait_until(lambda: not self._used_containers())
         wait_until(lambda: not self._members())
-        identity._head.cache_clear()  # it has the last thousand threads
+        identity._data_prefix.cache_clear()  # it has the last thousand threads
         gc.collect()
         return Use(
             threads(),

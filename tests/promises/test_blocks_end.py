@@ -638,7 +638,7 @@ def test_a_block_in_the_handler_of_an_earlier_loss_is_cancelled_at_once(virtual,
 @pytest.mark.parametrize("body", [locks_in_a_task_group, with_helpers])
 def test_a_group_whose_cleanup_has_just_ended_is_no_swallower(subject, body, caplog, monkeypatch):
     """The check runs in each iteration of the loop here, so also between a group's last task and its end."""
-    monkeypatch.setattr(cancellation, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(cancellation, "_CANCEL_AGAIN_S", 0.0)
     monkeypatch.setattr(cancellation, "CLEANUP_S", 0.001)
     subject.cleanup_s = 0.005
     play(subject, body, signal_handler)

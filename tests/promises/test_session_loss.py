@@ -333,7 +333,7 @@ def test_a_holder_is_kept_alive_while_the_silence_of_the_servers_is_logged(
 ) -> None:
     """The first record of a process takes seconds on a busy machine, and the servers may be back by then."""
     is_over, is_logging = threading.Event(), threading.Event()
-    monkeypatch.setattr(service, "_SAID_AFTER_S", 0.0)
+    monkeypatch.setattr(service, "_OUTAGE_WARNING_AFTER_S", 0.0)
     monkeypatch.setattr(
         "zkcoord._stores.zookeeper.session.service.log.log",
         lambda *_, **__: is_logging.set() or is_over.wait(PATIENCE_S),

@@ -53,7 +53,7 @@ def barrier_front(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 def barrier_tickets(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let double barriers of any size use tickets."""
     for module in ("barrier", "barrier_async"):
-        monkeypatch.setattr(f"zkcoord.recipes.{module}._FEW", 0)
+        monkeypatch.setattr(f"zkcoord.recipes.{module}._MAX_RECORD_PROTOCOL_MEMBERS", 0)
 
 
 @pytest.fixture(params=["roll-call", "tickets"])

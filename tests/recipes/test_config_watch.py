@@ -256,7 +256,7 @@ def test_a_new_session_is_no_change() -> None:
     told: list[Config] = []
     watch = ConfigWatch("/setting", told.append)
     for children in (0, 1):
-        watch._tell(znodes.Znode(b"1", ZnodeStat(5, 5, 0, 0, 0, 0, 0, 0, 1, children, 5)))
+        watch._handle_state(znodes.Znode(b"1", ZnodeStat(5, 5, 0, 0, 0, 0, 0, 0, 1, children, 5)))
     assert [Config(b"1", True, 5)] == told
 
 
@@ -265,7 +265,7 @@ def test_a_server_that_begins_again_may_repeat_the_numbers_of_other_data() -> No
     told: list[Config] = []
     watch = ConfigWatch("/setting", told.append)
     for data in (b"old", b"new"):
-        watch._tell(znodes.Znode(data, ZnodeStat(5, 5, 0, 0, 0, 0, 0, 0, 1, 0, 5)))
+        watch._handle_state(znodes.Znode(data, ZnodeStat(5, 5, 0, 0, 0, 0, 0, 0, 1, 0, 5)))
     assert [Config(b"old", True, 5), Config(b"new", True, 5)] == told
 
 

@@ -47,7 +47,7 @@ zkcoord.configure(hosts=HOSTS)
 items.RELIST_INTERVAL_S = 600.0
 
 def tell_when_asleep():
-    while not any(one.woken._waiting for one in queue._own_parts.finder.waiters._lines.get("main", ())):
+    while not any(one.woken._waiting for one in queue._process_state.finder.waiters._claimers_by_group.get("main", ())):
         time.sleep(0.01)
     zkcoord.znodes.create(ROOT + "/asleep")
 

@@ -182,7 +182,7 @@ def test_a_free_permit_does_not_cost_the_lost_one(me, path):
 
 
 def test_a_callback_acquires_while_the_body_waits_for_it(me, other, path, monkeypatch):
-    monkeypatch.setattr(lost_holds, "HELPER_S", 3600)
+    monkeypatch.setattr(lost_holds, "RETENTION_GRACE_S", 3600)
     again, got = ZkLock(path, client=other, timeout=PATIENCE_S), []
     with losing(ZkLock(path, client=me)) as grant:
         grant.on_lost(lambda *_: got.append(again.acquire().release()))
@@ -191,7 +191,7 @@ def test_a_callback_acquires_while_the_body_waits_for_it(me, other, path, monkey
 
 
 def test_a_task_acquires_for_the_body(me, path, monkeypatch):
-    monkeypatch.setattr(lost_holds, "HELPER_S", 3600)
+    monkeypatch.setattr(lost_holds, "RETENTION_GRACE_S", 3600)
     lock = AsyncZkLock(path, client=me, on_lost="signal", timeout=PATIENCE_S)
 
     async def main():
@@ -206,7 +206,7 @@ def test_a_task_acquires_for_the_body(me, path, monkeypatch):
 
 @pytest.mark.timing
 def test_another_thread_gets_the_lock_only_if_the_body_may_wait_for_it(me, path, monkeypatch):
-    monkeypatch.setattr(lost_holds, "HELPER_S", 0.0)
+    monkeypatch.setattr(lost_holds, "RETENTION_GRACE_S", 0.0)
     lock = ZkLock(path, client=me)
     with losing(lock) as grant:
         lapse(me)

@@ -105,7 +105,9 @@ def test_waits_end_in_time_and_name_the_cause(server, client, monkeypatch):
     queue, job = recipes.WorkQueue("/queue", **by), recipes.RunOnce("/job", **by, **within)
     queue.put(b"work")
     job.run(lambda grant: None)
-    monkeypatch.setattr(engine.ServerEngine, "_has_room", lambda _, change: not engine.needs_space(change))
+    monkeypatch.setattr(
+        engine.ServerEngine, "_has_space_for", lambda _, change: not engine.needs_space(change)
+    )
     calls = [
         lambda: znodes.create("/node", **by, **within),
         lambda: recipes.Counter("/counter", **by).add(**within),

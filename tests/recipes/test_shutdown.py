@@ -232,7 +232,7 @@ def test_an_item_that_is_handed_back_has_not_failed(coordinator, path, end):
 
 @pytest.mark.parametrize(("error", "claims"), [(SystemExit(1), 2), (KeyboardInterrupt(), 5)])
 def test_an_item_that_always_ends_its_worker_is_put_aside(coordinator, path, monkeypatch, error, claims):
-    monkeypatch.setattr("zkcoord.recipes._work_queue.claims.MOST_HAND_BACKS", 3)
+    monkeypatch.setattr("zkcoord.recipes._work_queue.claims.MAX_HAND_BACKS", 3)
     with WorkQueue(path, client=coordinator, max_attempts=2) as queue:
         queue.put(b"work")
         for _ in range(claims):

@@ -70,11 +70,11 @@ def machine(monkeypatch):
             machine.work()
         check(self)
 
-    machine, clocks, check = Machine(), ThreadClock(), busy_loops._Checks._check
+    machine, clocks, check = Machine(), ThreadClock(), busy_loops._LoopMonitor._check
     clocks.chosen = machine
     monkeypatch.setattr(busy_loops, "clock", clocks)
     monkeypatch.setattr(busy_loops, "_SKIPPED_S", float("inf"))  # the loop's clock is the real one
-    monkeypatch.setattr(busy_loops._Checks, "_check", work_and_check)
+    monkeypatch.setattr(busy_loops._LoopMonitor, "_check", work_and_check)
     return machine
 
 
@@ -85,7 +85,7 @@ async def until(condition):
 
 
 def is_checked():
-    return id(asyncio.get_running_loop()) in busy_loops._checks
+    return id(asyncio.get_running_loop()) in busy_loops._monitors
 
 
 @pytest.mark.parametrize("new_loop", list(loops()))

@@ -214,7 +214,7 @@ def test_a_close_goes_on_while_the_system_has_no_thread_left_for_records(records
 
 def test_a_logging_handler_that_blocks_does_not_fill_the_memory(records, monkeypatch):
     """For example, the output of `zkcoord serve` may be piped into a program that is stopped."""
-    monkeypatch.setattr("zkcoord._runtime.callbacks._MOST_RECORDS", 3)
+    monkeypatch.setattr("zkcoord._runtime.callbacks._MAX_RECORDS", 3)
     is_over, written = threading.Event(), []
     write_later(lambda: is_over.wait(WAIT_S))
     for number in range(5):

@@ -273,7 +273,7 @@ def forks():
 
 def hold_and_fork():
     is_held.set()
-    while not any(waiter._place.sequence for _, waiter in renewer.waiters.by_id.values()):
+    while not any(waiter._waiter_entry.sequence for _, waiter in renewer.waiters.by_id.values()):
         gevent.sleep(0.005)
     forks()
 

@@ -34,11 +34,11 @@ def test_tasks_are_woken_although_the_loop_has_dropped_a_callback():
 
     async def main():
         loop, crowd, late = asyncio.get_running_loop(), tasks.OneShotEvent(), tasks.OneShotEvent()
-        events = [crowd] * tasks._WakeLimiter._MOST_IN_A_ROUND + [late]
+        events = [crowd] * tasks._WakeLimiter._MAX_WAKES_PER_ROUND + [late]
         waiting = [asyncio.create_task(event.wait_until(None)) for event in events]
         await asyncio.sleep(0)
         crowd.set()
-        (dropped,) = [handle for handle in loop._ready if "_WakeLimiter._begin" in repr(handle)]
+        (dropped,) = [handle for handle in loop._ready if "_WakeLimiter._begin_round" in repr(handle)]
         loop._ready.remove(dropped)
         del dropped
         late.set()

@@ -55,7 +55,7 @@ def missing_after_a_cancellation(monkeypatch, caplog):
         with anyio.CancelScope() as scope:
             await call_isolated(work, scope)
         asyncio_names.check_anyio()
-        while asyncio_names._checks:
+        while asyncio_names._check_tasks:
             await asyncio.sleep(0)
 
     monkeypatch.setattr(asyncio_names, "_is_checked", False)

@@ -404,7 +404,7 @@ def test_a_direct_call_does_not_wait_for_another_tasks_query(zk_fake_store, monk
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("name", user_code._OF_ASGIREF)
+@pytest.mark.parametrize("name", user_code._ASGIREF_NAMES)
 def test_without_a_private_name_of_asgiref_a_job_runs_with_a_warning(
     zk_fake_store, monkeypatch, caplog, name
 ):

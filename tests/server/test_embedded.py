@@ -74,7 +74,7 @@ def test_expire_ends_a_session_at_once() -> None:
 def test_sessions_outlive_a_standstill_of_the_server() -> None:
     with EmbeddedServer() as server, RawClient(server.hosts) as client:
         client.close()  # as clients do that get no answer
-        server._epoch += 60  # its clock runs on while it is paused
+        server._clock_offset += 60  # its clock runs on while it is paused
         server.sessions()
         assert (client.response.session_id,) == server.sessions()
 

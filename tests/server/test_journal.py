@@ -35,7 +35,7 @@ FRAME_BYTES = 4096
 def _small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "RESERVE_BYTES", 8192)
     monkeypatch.setattr(journal, "STEP_BYTES", 32768)
-    monkeypatch.setattr(journal, "LAST_BYTES", 1024)
+    monkeypatch.setattr(journal, "MIN_BYTES_FOR_DELETES", 1024)
 
 
 class Kept:
@@ -245,9 +245,9 @@ def test_snapshots_are_written_by_another_process(tmp_path: Path, monkeypatch: p
     for _ in range(5):
         kept.create()
     kept.journal.sync()
-    assert kept.journal._snapshots is not None
-    assert os.getpgrp() != os.getpgid(kept.journal._snapshots.pid)  # Ctrl-C is not for it
-    assert 0 == kept.journal._snapshots.wait(60)
+    assert kept.journal._snapshot_process is not None
+    assert os.getpgrp() != os.getpgid(kept.journal._snapshot_process.pid)  # Ctrl-C is not for it
+    assert 0 == kept.journal._snapshot_process.wait(60)
     kept.journal.close()
 
     assert (tmp_path / "version-2" / "snapshot.5").exists()
@@ -302,7 +302,7 @@ def test_full_disk_takes_only_what_gives_room_back(
 ) -> None:
     disk = SmallDisk()
     monkeypatch.setattr(journal, "os", disk)
-    monkeypatch.setattr(journal, "RETRY_S", 0.0)
+    monkeypatch.setattr(journal, "RESERVE_RETRY_S", 0.0)
     kept = Kept(tmp_path)
     disk.room = 0
     made = 0

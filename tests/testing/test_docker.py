@@ -166,7 +166,7 @@ def test_error_names_what_docker_could_not_do(engine, fault, reason):
 @needs_installed
 def test_found_server_becomes_the_installed_one_and_logs_why(engine, caplog, monkeypatch):
     engine.fault = "pull"
-    monkeypatch.setattr(settings, "_said", set())
+    monkeypatch.setattr(settings, "_logged_warnings", set())
 
     server = find_zookeeper().start()
     try:

@@ -115,7 +115,7 @@ def shown(hosts: str, command: str, width: int = WIDTH) -> str:
     terminal = {"COLUMNS": str(width), "LINES": "40", "TERM": "xterm-256color", "ZKCOORD_HOSTS": hosts}
     with (
         mock.patch.dict("os.environ", terminal),
-        mock.patch("zkcoord.cli.common.liveness._timed", heard_a_second_ago),
+        mock.patch("zkcoord.cli.common.liveness._with_silences", heard_a_second_ago),
         redirect_stdout(screen),
     ):
         run(arguments)

@@ -24,7 +24,7 @@ RETRY = "retry"
 ROUTE_OPTIONS = "queue", "exchange", "routing_key", "route_name", "priority"
 
 #: All countdowns up to this number of seconds are one kind.
-_SOON_S = 64
+_SHORT_COUNTDOWN_S = 64
 
 
 def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
@@ -45,8 +45,8 @@ def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
         if not is_usual:
             parts.append(f"{name}={value}")
     if call.get("expires") is not None:
-        parts.append(f"expires={_rough(max(seconds_from_now(call['expires']), 1))}")
-    return ",".join([*parts, _when(call)])
+        parts.append(f"expires={_round_up_to_power_of_two(max(seconds_from_now(call['expires']), 1))}")
+    return ",".join([*parts, _due_part(call)])
 
 
 def can_replace(held_kind: str | None, wanted_kind: str) -> bool:
@@ -61,17 +61,17 @@ def can_replace(held_kind: str | None, wanted_kind: str) -> bool:
     return held_kind == wanted_kind
 
 
-def _when(call: Mapping[str, Any]) -> str:
+def _due_part(call: Mapping[str, Any]) -> str:
     """Return the last part of a call's kind, which says when its task is due."""
     if not (due_s := seconds_until_due(call)):
         return NOW
     if call.get("countdown"):
-        return f"countdown={_rough(max(due_s, _SOON_S))}"
+        return f"countdown={_round_up_to_power_of_two(max(due_s, _SHORT_COUNTDOWN_S))}"
     # Round to the minute, since an ``eta`` may be the current time plus a delay.
     return f"eta={as_datetime(call['eta']).timestamp() // 60:.0f}"
 
 
-def _rough(seconds: float) -> int:
+def _round_up_to_power_of_two(seconds: float) -> int:
     """Round up to a power of two, so that random jitter makes few kinds."""
     return 1 << ceil(log2(seconds))
 

@@ -27,9 +27,9 @@ log = get_logger("celery")
 RUN_TTL_MS = 30_125
 
 #: Seconds for which such a place surely lasts after a renewal has begun.
-_SURE_S = 30.0
+_MIN_LIFETIME_S = 30.0
 #: Seconds between renewals.
-_RENEW_S = 10.0
+_RENEWAL_INTERVAL_S = 10.0
 
 
 class PlaceRenewal:
@@ -37,10 +37,10 @@ class PlaceRenewal:
 
     def __init__(self, place: TaskPlace, ttl_s: float) -> None:
         self.place = place
-        self._due_at = clock.now() + _RENEW_S
-        self._until = Deadline(ttl_s)
+        self._due_at = clock.now() + _RENEWAL_INTERVAL_S
+        self._run_deadline = Deadline(ttl_s)
         # Until when the place surely lasts. None before the first renewal, while the place is still the sender's.
-        self._sure: Deadline | None = None
+        self._valid_until: Deadline | None = None
         self._ended = threads.OneShotEvent()
 
     def begin(self) -> None:
@@ -63,9 +63,9 @@ class PlaceRenewal:
     def _renew_until_end(self) -> None:
         threads.name_current("zkcoord-background-unique-run")
         while not self._ended.wait_until(self._due_at):
-            self._due_at = clock.now() + _RENEW_S
+            self._due_at = clock.now() + _RENEWAL_INTERVAL_S
             with self.place.logging_errors("unique.not_renewed", Exception):  # the next renewal may succeed
-                self._renew(_RENEW_S)
+                self._renew(_RENEWAL_INTERVAL_S)
 
     def _renew(self, timeout_s: float) -> None:
         """
@@ -75,26 +75,26 @@ class PlaceRenewal:
         a retry of the task has it now.
         """
         place = self.place
-        valid_until = Deadline(_SURE_S)
-        if not (ttl_s := self._until.within(RUN_TTL_MS / 1000).limit_s):
+        valid_until = Deadline(_MIN_LIFETIME_S)
+        if not (ttl_s := self._run_deadline.within(RUN_TTL_MS / 1000).limit_s):
             return self.end()
-        expected_ttl_ms = RUN_TTL_MS if self._sure else None
+        expected_ttl_ms = RUN_TTL_MS if self._valid_until else None
         has_place = (
             ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=expected_ttl_ms)
             is not None
         )
         if not has_place and not self._ended.is_set():
-            has_place = (self._sure is None or self._sure.is_over) and self._take(ttl_s)
+            has_place = (self._valid_until is None or self._valid_until.is_over) and self._try_acquire(ttl_s)
             if not has_place:
                 log.warning("unique.runs_without_place", path=place.path, task_id=place.id)
-        self._sure = valid_until
+        self._valid_until = valid_until
         if not has_place or ttl_s < RUN_TTL_MS / 1000:
             self.end()
 
-    def _take(self, ttl_s: float) -> bool:
+    def _try_acquire(self, ttl_s: float) -> bool:
         """Try to acquire the missing place for `ttl_s`, without waiting. Return whether that has succeeded."""
         place = self.place
-        if self._sure:
+        if self._valid_until:
             log.warning("unique.renewed_late", path=place.path, task_id=place.id)
         is_acquired = Reservation(place.path).try_acquire(place.id, ttl=ttl_s) is not None
         # If the run has ended meanwhile, its own release may have come before this acquire.

@@ -30,7 +30,7 @@ _KINDS = {
 }
 
 #: For each kind of lock that is found at a path, what the caller can use there.
-_INSTEAD = {
+_ALTERNATIVES = {
     PLAIN: "a plain lock of the default dialect",
     READ_WRITE: "the .read or .write of a read/write lock",
     SEMAPHORE: "a semaphore with permits=None",
@@ -58,7 +58,7 @@ def wrong_kind_error(
     error = QueueConflictError(path, tuple(children) or (kind,))
     error.__notes__ = [
         f"{path} is {kind}" + (f", held by {holder}" if holder else ""),
-        f"hint: use {_INSTEAD[kind]} there, or choose another path",
+        f"hint: use {_ALTERNATIVES[kind]} there, or choose another path",
     ]
     return error
 

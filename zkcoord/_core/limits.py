@@ -20,10 +20,10 @@ MAX_PERMITS = 2**31 - 1
 _MAX_BYTES = 4_096
 
 #: The start of the message by which `is_missing_limit_error` recognizes its error.
-_MISSING = "no limit is recorded at "
+_MISSING_LIMIT_PREFIX = "no limit is recorded at "
 
 #: The maximum number of limits that `SeenLimits` remembers.
-_MOST_SEEN = 10_000
+_MAX_SEEN = 10_000
 
 
 class SeenLimits:
@@ -40,7 +40,7 @@ class SeenLimits:
         self._limits[key] = limit
         with suppress(KeyError):  # Another thread has just removed the entry.
             self._limits.move_to_end(key)
-            if len(self._limits) > _MOST_SEEN:
+            if len(self._limits) > _MAX_SEEN:
                 self._limits.popitem(last=False)
 
     def get(self, key: Hashable) -> int | None:
@@ -86,7 +86,7 @@ def bad_limit_error(directory: str, rule: Rule, recorded: int | None) -> ZkCoord
         )
     if recorded is None:
         return ConfigError(
-            f"{_MISSING}{directory}: set one with resize() or `zkcoord resize`, or give permits= to the"
+            f"{_MISSING_LIMIT_PREFIX}{directory}: set one with resize() or `zkcoord resize`, or give permits= to the"
             " semaphore, or --permits K/N to `zkcoord run`"
         )
     if rule.limit not in (None, recorded):
@@ -98,4 +98,4 @@ def bad_limit_error(directory: str, rule: Rule, recorded: int | None) -> ZkCoord
 
 def is_missing_limit_error(error: ConfigError) -> bool:
     """Return whether this is the error of `bad_limit_error` for a semaphore without a recorded limit."""
-    return str(error).startswith(_MISSING)
+    return str(error).startswith(_MISSING_LIMIT_PREFIX)

@@ -18,28 +18,34 @@ class StallTracker:
     """The latest stalls of one thread, which alone calls `record_run`. The caller passes in all times."""
 
     def __init__(self) -> None:
-        self._due = float("inf")  # when the thread should run next
-        self._past: deque[tuple[float, float]] = deque(maxlen=_MAX_STALLS)  # when each stall began and ended
+        self._next_run_at = float("inf")  # when the thread should run next
+        self._past_stalls: deque[tuple[float, float]] = deque(
+            maxlen=_MAX_STALLS
+        )  # when each stall began and ended
 
     def record_run(self, moment: float, again: float) -> None:
         """
         Record that the thread runs at `moment`, and will call this again by the time `again` unless it is
         stalled.
         """
-        if moment - self._due >= STALL_S:
-            self._past.append((self._due, moment))
-        self._due = max(moment, again)
+        if moment - self._next_run_at >= STALL_S:
+            self._past_stalls.append((self._next_run_at, moment))
+        self._next_run_at = max(moment, again)
 
     def longest_s(self, since: float) -> float:
         """
         Return the length of the longest stall that has ended at or after the time `since`; 0 if there is
         none.
         """
-        return max((end - begin for begin, end in list(self._past) if end >= since), default=0.0)
+        return max((end - begin for begin, end in list(self._past_stalls) if end >= since), default=0.0)
 
     def running_s(self, since: float, moment: float) -> float:
         """Return the seconds from `since` to `moment` in which the thread was not stalled."""
-        return moment - since - sum(end - max(begin, since) for begin, end in list(self._past) if end > since)
+        return (
+            moment
+            - since
+            - sum(end - max(begin, since) for begin, end in list(self._past_stalls) if end > since)
+        )
 
     def explain(self, moment: float, deadline: float, term_s: float, setting: str) -> str:
         """
@@ -55,7 +61,7 @@ class StallTracker:
         """
         # Include a stall in progress: after a pause, another thread may call this before the stalled one has
         # run again.
-        stalls = {self._due: moment} | dict(list(self._past))
+        stalls = {self._next_run_at: moment} | dict(list(self._past_stalls))
         since = deadline - term_s
         stalls_in_term = [
             (max(begin, since), end)

@@ -49,11 +49,13 @@ HELD_BY_TASK = (
     "a task that holds the lock or is ahead in its queue cannot continue while this call blocks its event loop: in"
     " coroutines, use the lock for asyncio, whose name begins with Async"
 )
-_OVERLAP = "has only some of these paths: acquire them all at once, or open the transaction inside the lock"
+_PARTIAL_OVERLAP_TEXT = (
+    "has only some of these paths: acquire them all at once, or open the transaction inside the lock"
+)
 
 # Lets only one thread at a time take over a lock from a transaction. A forked child gets it unlocked.
-_taking_over = Mutex()
-process.on_fork_in_child(_platform.fork_unlocker(_taking_over))
+_take_over_mutex = Mutex()
+process.on_fork_in_child(_platform.fork_unlocker(_take_over_mutex))
 
 
 class OwnerTable(dict[HoldKey, "BaseAcquire | Hold"]):
@@ -187,11 +189,11 @@ class BaseAcquire:
         keys = self.keys
         # Check first: the loop may wait for another acquire, or re-enter a hold that has replaced the lost
         # one.
-        self._check_lost()
+        self._check_not_lost()
         # Only under these frameworks can a transaction keep a lock.
         if "django.db" in sys.modules or "sqlalchemy" in sys.modules:
             self.deadlock_check_at = clock.now() + waits.MAX_WAIT_S
-            if keeping_transactions and self._take_over():
+            if keeping_transactions and self._take_over_kept_locks():
                 return Acquired(self.hold_ref[0].nodes, 0)
         for key in sorted(keys):  # in one order, so that two multi-locks of an owner cannot deadlock
             while True:
@@ -199,7 +201,7 @@ class BaseAcquire:
                 if entry is self:
                     break
                 if not isinstance(entry, Hold):
-                    stop = yield from self._follow(entry, key)
+                    stop = yield from self._wait_for_other_acquire(entry, key)
                     if stop is not None:
                         return Stopped(stop.cause, None)
                     continue
@@ -214,7 +216,7 @@ class BaseAcquire:
                 if is_held and entry.add_grant(self, hold_ref):
                     return Acquired(entry.nodes, 0)
                 remove_if_same(owners, key, entry)  # the hold was released or lost
-        self._check_lost()  # the loop may have been the first to notice a loss
+        self._check_not_lost()  # the loop may have been the first to notice a loss
         return None
 
     def is_deadlocked(self) -> bool:
@@ -264,10 +266,10 @@ class BaseAcquire:
             if marker in rule.blockers or spec.more:  # only a multi-lock has `more` paths
                 reason = "this owner holds the read or write lock on this path; release that first"
                 raise AlreadyHeldError(path, reason)
-        self._check_lost()  # `find` may have been the first to notice a loss
+        self._check_not_lost()  # `find` may have been the first to notice a loss
         return None
 
-    def _take_over(self) -> bool:
+    def _take_over_kept_locks(self) -> bool:
         """
         Transfer to this owner the locks on these paths that only the caller's own transactions still hold.
 
@@ -288,7 +290,7 @@ class BaseAcquire:
         paths = [path for path, _, _ in self.keys]
         kept_locks = list(kept_locks_on(paths))
         callers_holds = [kept.hold for kept in kept_locks if kept.belongs_to_caller()]
-        with _taking_over:
+        with _take_over_mutex:
             for kept in kept_locks:
                 hold = kept.hold
                 kept_spec = kept.grant._spec
@@ -316,7 +318,9 @@ class BaseAcquire:
                 if rule.weight and not (covers_request and rule.weight <= kept_spec.rule.weight):
                     continue
                 if not covers_request and len(paths) > 1:
-                    raise AlreadyHeldError(self.spec.display_path, f"{kept.why_still_held}, and {_OVERLAP}")
+                    raise AlreadyHeldError(
+                        self.spec.display_path, f"{kept.why_still_held}, and {_PARTIAL_OVERLAP_TEXT}"
+                    )
                 if (
                     owners.change_owner(hold, kept_spec, self.owner.key)
                     and covers_request
@@ -325,7 +329,7 @@ class BaseAcquire:
                     return True
         return False
 
-    def _check_lost(self) -> None:
+    def _check_not_lost(self) -> None:
         """Raise `GrantLostError` if the owner has lost this lock, and may still be working under it."""
         if lost_holds := self._owners.lost_holds:
             try:
@@ -379,7 +383,7 @@ class BaseAcquire:
             if is_refused:
                 raise AlreadyHeldError(self.spec.display_path, next(filter(None, conflicts)))
 
-    def _follow(self, other: BaseAcquire, key: HoldKey) -> Procedure[Stop | None]:
+    def _wait_for_other_acquire(self, other: BaseAcquire, key: HoldKey) -> Procedure[Stop | None]:
         """
         Wait until `other`, an acquire of the same owner, is no longer registered under `key`.
 

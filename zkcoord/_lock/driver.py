@@ -58,11 +58,11 @@ class Driver(ABC):
 def is_from_package(client: object, *packages: str) -> bool:
     """Return whether the class of a client, or one of its bases, is from one of these packages. Imports nothing."""
     cls: type = client.__class__  # unlike `type`, this sees through tracing proxies
-    return _is_from(cls, packages)
+    return _is_class_from_package(cls, packages)
 
 
 @lru_cache(maxsize=128)
-def _is_from(cls: type, packages: tuple[str, ...]) -> bool:
+def _is_class_from_package(cls: type, packages: tuple[str, ...]) -> bool:
     """Return whether a class, or one of its bases, is defined in one of these packages."""
     modules = (f"{base.__module__}." for base in cls.__mro__)
     return any(module.startswith(f"{package}.") for module in modules for package in packages)

@@ -60,13 +60,13 @@ class GeneratorOwner:
         self.key = new_owner_key()
         self.is_acquiring = True
         self.is_suspended = False
-        self._runner = ""  # the key of the runner of the latest step
+        self._runner_key = ""  # the key of the runner of the latest step
         self._work_item: object = None  # the executor's job that received the last value, if there is one
 
     def join(self, runner: Owner) -> None:
         """Record that this thread or task runs a step of the generator, and so may re-enter its lock."""
         self.leave()
-        self._runner = runner.key
+        self._runner_key = runner.key
         self.is_suspended = False
         generators_by_runner.setdefault(runner.key, []).append(self)
 
@@ -79,16 +79,16 @@ class GeneratorOwner:
 
     def is_consumed_by(self, runner: Owner) -> bool:
         """Return whether the calling code is this generator's consumer. The generator must be among the `consumed`."""
-        return self.is_suspended and self._runner == runner.key and self._work_item == current_work_item()
+        return self.is_suspended and self._runner_key == runner.key and self._work_item == current_work_item()
 
     def leave(self) -> None:
         """Record that nobody runs or consumes the generator now. Safe to call twice."""
         self.is_suspended = False
-        generators = generators_by_runner.get(self._runner, [])
+        generators = generators_by_runner.get(self._runner_key, [])
         if self in generators:
             generators.remove(self)
             if not generators:
-                generators_by_runner.pop(self._runner, None)
+                generators_by_runner.pop(self._runner_key, None)
 
 
 def current_work_item() -> object:

@@ -16,12 +16,12 @@ from zkcoord.errors import ZkCoordError
 log = get_logger("acquire")
 
 #: Longest wait for the list of the lock's members, in seconds.
-_READ_S = 10.0
+_MAX_READ_TIMEOUT_S = 10.0
 
 #: Seconds that this list may take even if the acquire's timeout is shorter.
 _MIN_READ_TIMEOUT_S = 1.0
 
-_MAY_DEADLOCK = (
+_DEADLOCK_HINT = (
     "the `zkcoord run` that has started this process holds the lock: if its command waits for this process, as under"
     " `su -c` or `setsid -w`, both wait forever"
 )
@@ -45,13 +45,15 @@ async def check_not_held_by_run_async(lock: Any, spec: Spec, timeout_s: float | 
     elif timeout_s is None:
         with suppress(ZkCoordError):  # The acquire itself outlasts an outage.
             if await _would_wait(lock, spec, timeout_s):
-                log.warning("acquire.behind_run", path=spec.display_path, hint=_MAY_DEADLOCK)
+                log.warning("acquire.behind_run", path=spec.display_path, hint=_DEADLOCK_HINT)
 
 
 async def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) -> bool:
     """Read the lock's queue, and return whether a new acquire would wait until a surrounding ``run`` has ended."""
     timeout = (
-        _READ_S if acquire_timeout_s is None else min(_READ_S, max(acquire_timeout_s, _MIN_READ_TIMEOUT_S))
+        _MAX_READ_TIMEOUT_S
+        if acquire_timeout_s is None
+        else min(_MAX_READ_TIMEOUT_S, max(acquire_timeout_s, _MIN_READ_TIMEOUT_S))
     )
     members = await lock.queue(timeout=timeout)
     permits = spec.rule.limit or 0

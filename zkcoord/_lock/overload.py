@@ -13,7 +13,7 @@ log: EventLog = get_logger("acquire")
 _WARN_EVERY_S = 60.0
 
 # For each client, the time from which it may warn again.
-_warns_from: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+_next_warning_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
 def explain_overload[E: ZkCoordError](error: E, path: str, waited_s: float, client: object) -> E:
@@ -28,7 +28,7 @@ def explain_overload[E: ZkCoordError](error: E, path: str, waited_s: float, clie
     )
     error.args = (f"the lock was not acquired within {waited_s:.2f} s: {cause}",)
     error.__notes__ = [hint]
-    if clock.now() >= _warns_from.get(client, float("-inf")):
-        _warns_from[client] = clock.now() + _WARN_EVERY_S
+    if clock.now() >= _next_warning_at.get(client, float("-inf")):
+        _next_warning_at[client] = clock.now() + _WARN_EVERY_S
         log_later(log, "acquire.overloaded", path=path, problem=cause, hint=hint)
     return error

@@ -31,7 +31,7 @@ NAME_LOCKS_SEGMENT = "%names"
 #: How each record begins. The number is its lifetime in ms from its last write; 0 = forever. Lua reads this,
 #: too.
 LIFETIME_PATTERN = '{"v":1,"recipe":"reservation","ttl_ms":([0-9]+)'
-_LIFETIME = re.compile(LIFETIME_PATTERN.encode())
+_LIFETIME_REGEX = re.compile(LIFETIME_PATTERN.encode())
 
 #: Why a reservation's records are read, which decides what the read must provide:
 #:
@@ -97,7 +97,7 @@ def has_holder_name(holder: str, data: bytes) -> bool:
 
 def expires_at_ms(record: StoredRecord) -> int | None:
     """Return when a record expires; None if it never does, or this release cannot read it."""
-    match = _LIFETIME.match(record.data)
+    match = _LIFETIME_REGEX.match(record.data)
     return record.changed_ms + int(match[1]) if match and int(match[1]) else None
 
 

@@ -38,9 +38,9 @@ type CallSite = tuple[int, CodeType]
 type Carrier = tuple[CallSite, int] | ref[Any]
 
 #: The code flags of generators, plain or async.
-_GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
+_GENERATOR_FLAGS = CO_GENERATOR | CO_ASYNC_GENERATOR
 #: The code flags of the functions that can await another.
-_AWAITING = _GENERATOR | CO_COROUTINE
+_AWAITING_FLAGS = _GENERATOR_FLAGS | CO_COROUTINE
 #: A frame with one of these names is taken for a method of a context manager or an exit stack.
 _MANAGER_METHODS = frozenset(
     ("__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context")
@@ -95,7 +95,7 @@ class WithBlock:
         return (
             self.exit_watch is not None
             and self.call_site is not None
-            and bool(self.call_site[1].co_flags & _GENERATOR)
+            and bool(self.call_site[1].co_flags & _GENERATOR_FLAGS)
         )
 
 
@@ -122,7 +122,9 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
         matches = newest_first
         if len(newest_first) > 1:
             frame = sys._getframe(1).f_back
-            matches = _of_frame(newest_first, runner, frame) or _of_callers(newest_first, runner, frame)
+            matches = _blocks_of_frame(newest_first, runner, frame) or _blocks_of_carriers_or_runner(
+                newest_first, runner, frame
+            )
         candidates = [
             (key_by_block[block], block) for block in (matches + newest_first if may_exit_any else matches)
         ]
@@ -142,7 +144,7 @@ def current_call_sites() -> set[CallSite]:
     return call_sites
 
 
-def _of_frame(blocks: list[WithBlock], runner: object, frame: FrameType | None) -> list[WithBlock]:
+def _blocks_of_frame(blocks: list[WithBlock], runner: object, frame: FrameType | None) -> list[WithBlock]:
     """
     Apply rule 2: return the blocks that the exiting `frame` has entered itself, in the order of `blocks`.
 
@@ -156,11 +158,15 @@ def _of_frame(blocks: list[WithBlock], runner: object, frame: FrameType | None) 
     matches = [
         block
         for block in matches
-        if block.instruction != frame.f_lasti or not _is_helper(frame, block, runner)
+        if block.instruction != frame.f_lasti or not _is_another_call_of_helper(frame, block, runner)
     ]
     runners_matches = [block for block in matches if block.entered_by == runner]
     # A generator can move to another runner, and any runner may close a generator or a coroutine.
-    if runners_matches == matches or code.co_flags & _GENERATOR or isinstance(sys.exception(), GeneratorExit):
+    if (
+        runners_matches == matches
+        or code.co_flags & _GENERATOR_FLAGS
+        or isinstance(sys.exception(), GeneratorExit)
+    ):
         return matches
     has_entered_here = any(
         block.entered_by == runner and block.call_site and block.call_site[1] is code for block in blocks
@@ -168,7 +174,7 @@ def _of_frame(blocks: list[WithBlock], runner: object, frame: FrameType | None) 
     return runners_matches if has_entered_here else matches
 
 
-def _is_helper(frame: FrameType, block: WithBlock, runner: object) -> bool:
+def _is_another_call_of_helper(frame: FrameType, block: WithBlock, runner: object) -> bool:
     """
     For a block that is entered and exited at one instruction: return whether two calls of a helper do that.
 
@@ -180,7 +186,7 @@ def _is_helper(frame: FrameType, block: WithBlock, runner: object) -> bool:
             isinstance(carrier, ref) for carrier in block.carriers
         )
         return is_wrapped or block.entered_by != runner  # a loop stays in its task
-    return not frame.f_code.co_flags & _GENERATOR
+    return not frame.f_code.co_flags & _GENERATOR_FLAGS
 
 
 def _manager_frame(frame: FrameType | None) -> FrameType | None:
@@ -190,7 +196,9 @@ def _manager_frame(frame: FrameType | None) -> FrameType | None:
     return frame
 
 
-def _of_callers(blocks: list[WithBlock], runner: object, frame: FrameType | None) -> list[WithBlock]:
+def _blocks_of_carriers_or_runner(
+    blocks: list[WithBlock], runner: object, frame: FrameType | None
+) -> list[WithBlock]:
     """
     Apply rules 3 and 4: return the blocks that an exit may end which `frame` has not entered, the best first.
 
@@ -203,8 +211,8 @@ def _of_callers(blocks: list[WithBlock], runner: object, frame: FrameType | None
     is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))
     # It then ends one of its own blocks, not one of the stack or wrapper that happens to run it.
     if is_by_hand:
-        blocks = _of_generator(blocks, carriers[0])
-    shared_carriers = {block: _in_both(carriers, block.carriers) for block in blocks}
+        blocks = _blocks_of_generator(blocks, carriers[0])
+    shared_carriers = {block: _shared_carriers(carriers, block.carriers) for block in blocks}
     max_shared = max(map(len, shared_carriers.values()), default=0)
     if not max_shared:
         # The ``with`` statements of generators come last, since a generator exits those itself.
@@ -234,7 +242,7 @@ def _of_callers(blocks: list[WithBlock], runner: object, frame: FrameType | None
     ] or related
 
 
-def _of_generator(blocks: list[WithBlock], exiting: Carrier) -> list[WithBlock]:
+def _blocks_of_generator(blocks: list[WithBlock], exiting: Carrier) -> list[WithBlock]:
     """
     Return the blocks that were entered through the generator that exits now, given as a carrier.
 
@@ -246,7 +254,7 @@ def _of_generator(blocks: list[WithBlock], exiting: Carrier) -> list[WithBlock]:
             exit_site, exit_instruction = exiting
             entry_site, entry_instruction = entering
             if exit_site == entry_site and exit_instruction > entry_instruction:
-                return [block for block in blocks if _in_both((exiting,), block.carriers)]
+                return [block for block in blocks if _shared_carriers((exiting,), block.carriers)]
     return []
 
 
@@ -255,9 +263,9 @@ def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrie
     carriers: tuple[Carrier, ...] = ()
     while frame is not None:
         code = frame.f_code
-        if is_awaited and not code.co_flags & _AWAITING:
+        if is_awaited and not code.co_flags & _AWAITING_FLAGS:
             break
-        if code.co_flags & _GENERATOR:
+        if code.co_flags & _GENERATOR_FLAGS:
             carriers += (((id(frame), code), frame.f_lasti),)
         elif code.co_name in _MANAGER_METHODS:
             with suppress(TypeError):  # it has `__slots__`, or is no method
@@ -266,7 +274,7 @@ def _carriers(frame: FrameType | None, is_awaited: bool = False) -> tuple[Carrie
     return carriers
 
 
-def _in_both(exit_carriers: tuple[Carrier, ...], block_carriers: tuple[Carrier, ...]) -> list[object]:
+def _shared_carriers(exit_carriers: tuple[Carrier, ...], block_carriers: tuple[Carrier, ...]) -> list[object]:
     """Return the carriers that an exit shares with a block: context managers, and the call sites of generators."""
     shared: dict[int, object] = {}  # by address: different wrappers may compare equal
     for exiting, entering in product(exit_carriers, block_carriers):

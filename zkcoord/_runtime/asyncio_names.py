@@ -18,12 +18,12 @@ from zkcoord._runtime.private_names import warn_missing
 ANYIO_CANCEL_MESSAGE = "cancel scope"
 
 #: The features that the warning names as degraded. Each follows the word "cannot".
-_SPARING = "shield the cleanup of a cancelled block"
-_ENDING = "cancel the tasks within a block again"
+_PROTECT_CLEANUP_FEATURE = "shield the cleanup of a cancelled block"
+_CANCEL_AGAIN_FEATURE = "cancel the tasks within a block again"
 
 _is_checked = False
 # The running tasks of `check_anyio`. An event loop keeps only weak references to its tasks.
-_checks: set[asyncio.Task[None]] = set()
+_check_tasks: set[asyncio.Task[None]] = set()
 
 
 def check_asyncio(task: asyncio.Task[object], handled_in: Callable[[object], Iterable[object]]) -> None:
@@ -43,10 +43,10 @@ def check_asyncio(task: asyncio.Task[object], handled_in: Callable[[object], Ite
     gathered = asyncio.gather(future)
     future.set_result(None)
     for label, instance, name, feature in (
-        ("Task", task, "_fut_waiter", _ENDING),
-        ("TaskGroup", asyncio.TaskGroup(), "_tasks", _ENDING),
-        ("gather()", gathered, "_children", _ENDING),
-        ("gather()", gathered, "_cancel_requested", _SPARING),
+        ("Task", task, "_fut_waiter", _CANCEL_AGAIN_FEATURE),
+        ("TaskGroup", asyncio.TaskGroup(), "_tasks", _CANCEL_AGAIN_FEATURE),
+        ("gather()", gathered, "_children", _CANCEL_AGAIN_FEATURE),
+        ("gather()", gathered, "_cancel_requested", _PROTECT_CLEANUP_FEATURE),
     ):
         if not hasattr(instance, name):
             warn_missing("asyncio", f"{label}.{name}", feature)
@@ -54,7 +54,7 @@ def check_asyncio(task: asyncio.Task[object], handled_in: Callable[[object], Ite
     suspended_cleanup = _clean_up_after(error)
     suspended_cleanup.send(None)
     if error not in handled_in(suspended_cleanup):
-        warn_missing("gc", "handled exception in get_referents()", _SPARING)
+        warn_missing("gc", "handled exception in get_referents()", _PROTECT_CLEANUP_FEATURE)
     suspended_cleanup.close()
 
 
@@ -64,8 +64,8 @@ def check_anyio() -> None:
     Start a task, once, that warns if anyio's cancellations lack the expected message. anyio must be loaded.
     """
     check = asyncio.create_task(_cancel_with_anyio(), name="zkcoord-check-anyio")
-    _checks.add(check)
-    check.add_done_callback(_checks.discard)
+    _check_tasks.add(check)
+    check.add_done_callback(_check_tasks.discard)
 
 
 async def _cancel_with_anyio() -> None:
@@ -79,7 +79,9 @@ async def _cancel_with_anyio() -> None:
         except asyncio.CancelledError as error:
             # A cancellation without a message comes from the shutdown of the event loop.
             if error.args and ANYIO_CANCEL_MESSAGE not in str(error):
-                warn_missing("anyio", f"{ANYIO_CANCEL_MESSAGE!r} in its cancellations", _SPARING)
+                warn_missing(
+                    "anyio", f"{ANYIO_CANCEL_MESSAGE!r} in its cancellations", _PROTECT_CLEANUP_FEATURE
+                )
             raise
 
 

@@ -24,7 +24,7 @@ log = get_logger("callbacks")
 _IDLE_S = 5.0
 
 #: The maximum number of log records that wait for a logging handler that blocks. Later records are dropped.
-_MOST_RECORDS = 10_000
+_MAX_RECORDS = 10_000
 
 
 class CallbackExecutor:
@@ -39,9 +39,9 @@ class CallbackExecutor:
         # None in the queue wakes an idle thread, so that it ends.
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._lock = BriefMutex()
-        self._names = count(1)
-        self._threads = 0
-        self._under_way = 0  # callbacks that are queued or running
+        self._thread_numbers = count(1)
+        self._thread_count = 0
+        self._unfinished_count = 0  # callbacks that are queued or running
         self._is_closed = False
 
     def run(self, callback: Callable[[], object]) -> bool:
@@ -54,7 +54,7 @@ class CallbackExecutor:
             RuntimeError: the system has no thread left. `start_thread_if_needed` runs the callback later.
         """
         with self._lock:
-            self._under_way += 1
+            self._unfinished_count += 1
             self._queue.put(callback)
         return self.start_thread_if_needed()
 
@@ -70,29 +70,29 @@ class CallbackExecutor:
         is_started = False
         try:
             with self._lock:
-                if self._threads >= min(self._under_way, self.max_threads):
-                    return self._threads > 0
-                self._threads += 1  # |
+                if self._thread_count >= min(self._unfinished_count, self.max_threads):
+                    return self._thread_count > 0
+                self._thread_count += 1  # |
                 is_counted = True  # |
             # Release the lock first: `start` waits for the new thread, on which a finalizer may call `run`.
-            name = f"{self._name}-callback-{next(self._names)}"
+            name = f"{self._name}-callback-{next(self._thread_numbers)}"
             is_started = process.start(
                 threading.Thread(target=signals.run_restarting, args=(self._work,), name=name, daemon=True)
             )
         finally:
             if is_counted and not is_started:
-                self._uncount()
-        return is_started or self._threads > 0
+                self._decrement_thread_count()
+        return is_started or self._thread_count > 0
 
-    def _uncount(self) -> None:
+    def _decrement_thread_count(self) -> None:
         """Subtract a thread that ends, or has failed to start, from the number of threads."""
         with self._lock:
-            self._threads = max(0, self._threads - 1)
+            self._thread_count = max(0, self._thread_count - 1)
 
     @property
     def is_busy(self) -> bool:
         """Whether a callback is queued or running."""
-        return self._under_way > 0
+        return self._unfinished_count > 0
 
     @property
     def queued_count(self) -> int:
@@ -103,7 +103,7 @@ class CallbackExecutor:
         """From now on, end each thread as soon as it has nothing to do. Does not wait for that."""
         with self._lock:
             self._is_closed = True
-            for _ in range(self._threads):
+            for _ in range(self._thread_count):
                 self._queue.put(None)
 
     def _work(self) -> None:
@@ -115,10 +115,10 @@ class CallbackExecutor:
                 callback = None
             if callback is None:  # idle for too long, or woken by `close`
                 with self._lock:
-                    if self._under_way >= self._threads and not self._queue.empty():
+                    if self._unfinished_count >= self._thread_count and not self._queue.empty():
                         continue  # a callback was queued just now
                     # This thread was not counted if Ctrl-C has interrupted its start.
-                    self._uncount()
+                    self._decrement_thread_count()
                 return
             try:
                 callback()
@@ -129,7 +129,7 @@ class CallbackExecutor:
                         log.exception("callback.failed", callback=repr(callback))
             del callback  # do not keep its objects alive while this thread waits
             with self._lock:
-                self._under_way -= 1
+                self._unfinished_count -= 1
 
 
 class RecordWriter(CallbackExecutor):
@@ -145,7 +145,7 @@ class RecordWriter(CallbackExecutor):
 
     def write(self, write: Callable[[], object]) -> None:
         """Queue `write`, a function that writes one record. Drop it if too many records are waiting."""
-        if self._under_way >= _MOST_RECORDS:
+        if self._unfinished_count >= _MAX_RECORDS:
             return
         with suppress(RuntimeError):  # the system has no thread left: the next record tries again
             if not self.run(write):  # the process is exiting

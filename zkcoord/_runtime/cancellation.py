@@ -44,10 +44,10 @@ CLEANUP_S = 10.0
 
 #: An overdue block is cancelled in this many consecutive iterations of the loop. A timer alone tends to fire
 #: in the same phase of a busy loop each time, which may be the phase that swallows cancellations.
-_IN_A_ROW = 10
+_CANCELS_PER_SERIES = 10
 
 #: Seconds between two such series of cancellations.
-_AGAIN_S = 0.1
+_CANCEL_AGAIN_S = 0.1
 
 #: Seconds between two checks whether an earlier cleanup is done.
 _POLL_S = 0.005
@@ -56,7 +56,7 @@ _POLL_S = 0.005
 _MAX_TIMER_S = 86_400.0
 
 #: For each task, its blocks on which `end` has been called, and `close` not yet.
-_ending: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[CancellableBlock]] = (
+_ending_blocks: weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.WeakSet[CancellableBlock]] = (
     weakref.WeakKeyDictionary()
 )
 
@@ -75,15 +75,15 @@ class CancellableBlock:
     _is_open = True
     # The messages of the cancellations that count as this block's. There are none until `end` is called.
     _messages: tuple[object, ...] = ()
-    _requests = 0  # how many cancellations `close` has to undo
+    _own_cancellations = 0  # how many cancellations `close` has to undo
     _spared_until = math.inf  # the earliest time at which rule 3 may apply
-    _spares_only_cleanup = False  # whether rule 4 applies
+    _has_unlimited_cleanup = False  # whether rule 4 applies
     _repeats = 0  # how often overdue tasks have been cancelled
-    _timer: asyncio.Handle | None = None  # the next call of `_go_on`
+    _timer: asyncio.Handle | None = None  # the next call of `_cancel_if_due`
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         self._task = task
-        self._before = task.cancelling()  # the task's cancellations from before the block
+        self._cancellations_before = task.cancelling()  # the task's cancellations from before the block
 
     def end(self, message: object, spared_until: float | None = 0.0) -> None:
         """
@@ -98,20 +98,22 @@ class CancellableBlock:
         if not self._is_open:
             return
         if spared_until is None:
-            is_sooner = not self._spares_only_cleanup
-            self._spares_only_cleanup = True
+            is_sooner = not self._has_unlimited_cleanup
+            self._has_unlimited_cleanup = True
         else:
             is_sooner = spared_until < self._spared_until
             self._spared_until = min(self._spared_until, spared_until)
         if not self._messages:
             asyncio_names.check_asyncio(self._task, _handled_in)
             self._messages = (message,)
-            self._since = clock.now()  # when the time for the cleanup began
-            self._seen = self._before  # the task's number of cancellations at the last check
-            _ending.setdefault(self._task, weakref.WeakSet()).add(self)
-            self._go_on()
-        elif is_sooner and self._requests:
-            self._go_on()
+            self._cleanup_started_at = clock.now()  # when the time for the cleanup began
+            self._cancellations_seen = (
+                self._cancellations_before
+            )  # the task's number of cancellations at the last check
+            _ending_blocks.setdefault(self._task, weakref.WeakSet()).add(self)
+            self._cancel_if_due()
+        elif is_sooner and self._own_cancellations:
+            self._cancel_if_due()
 
     def stop_cancelling(self, *_: object) -> None:
         """Do not cancel the task any more."""
@@ -131,25 +133,25 @@ class CancellableBlock:
         if not self._messages:
             return False
         self.stop_cancelling()
-        _ending.get(self._task, weakref.WeakSet()).discard(self)
-        requests, self._requests = self._requests, 0
+        _ending_blocks.get(self._task, weakref.WeakSet()).discard(self)
+        requests, self._own_cancellations = self._own_cancellations, 0
         if not requests:
             return False
         # Another task may be leaving the block. A `CancelledError` is then that task's, and was not made
         # here.
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
         if is_cancelled and (outer := self._waiting_outer()) is not None:
-            outer._take_over(self, requests)
+            outer._adopt_cancellations(self, requests)
             return False
         for _ in range(requests):
             remaining_cancellations = self._task.uncancel()
-        has_no_other_cancellation = remaining_cancellations <= self._before
+        has_no_other_cancellation = remaining_cancellations <= self._cancellations_before
         return has_no_other_cancellation and is_cancelled
 
     def _on_cancel(self) -> None:
         """Do nothing. A subclass can override this to act before each cancellation of the task."""
 
-    def _has_reported(self, error: GrantLostError) -> bool:
+    def _is_own_loss(self, error: GrantLostError) -> bool:
         """
         Return whether the code that handles `error` counts as this block's cleanup: here, always.
 
@@ -158,7 +160,7 @@ class CancellableBlock:
         """
         return True
 
-    def _go_on(self) -> None:
+    def _cancel_if_due(self) -> None:
         """
         Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method.
         """
@@ -176,37 +178,43 @@ class CancellableBlock:
                     self._cancel()
                 else:
                     task.cancel(self._messages[0])
-            self._timer = loop.call_later(0 if self._repeats % _IN_A_ROW else _AGAIN_S, self._go_on)
+            self._timer = loop.call_later(
+                0 if self._repeats % _CANCELS_PER_SERIES else _CANCEL_AGAIN_S, self._cancel_if_due
+            )
             return
-        if not self._requests:
-            seen_earlier, self._seen = self._seen, self._task.cancelling()
-            if self._seen > seen_earlier:
+        if not self._own_cancellations:
+            seen_earlier, self._cancellations_seen = self._cancellations_seen, self._task.cancelling()
+            if self._cancellations_seen > seen_earlier:
                 # Another cancellation may be on its way: let the block see it first.
-                self._timer = loop.call_soon(self._go_on)
+                self._timer = loop.call_soon(self._cancel_if_due)
                 return
             if self._is_cleaning_up():
-                self._timer = loop.call_later(_POLL_S, self._go_on)
+                self._timer = loop.call_later(_POLL_S, self._cancel_if_due)
                 return
-            self._since = clock.now()
+            self._cleanup_started_at = clock.now()
             self._cancel()
-        if self._spares_only_cleanup:
-            self._timer = loop.call_later(max(self._since + CLEANUP_S - clock.now(), _AGAIN_S), self._go_on)
+        if self._has_unlimited_cleanup:
+            self._timer = loop.call_later(
+                max(self._cleanup_started_at + CLEANUP_S - clock.now(), _CANCEL_AGAIN_S), self._cancel_if_due
+            )
         elif self._spared_until < math.inf:
-            due = max(self._since + CLEANUP_S, self._spared_until)
-            self._timer = loop.call_later(min(due - clock.now(), _MAX_TIMER_S), self._go_on)
+            due = max(self._cleanup_started_at + CLEANUP_S, self._spared_until)
+            self._timer = loop.call_later(min(due - clock.now(), _MAX_TIMER_S), self._cancel_if_due)
 
     def _overdue_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the tasks that rule 3 or 4 says to cancel again now."""
-        if clock.now() < self._since + CLEANUP_S:
+        if clock.now() < self._cleanup_started_at + CLEANUP_S:
             return []
         if clock.now() >= self._spared_until:
-            return [self._task, *_group_members(self._task)]
-        return list(_swallowers(self._task)) if self._spares_only_cleanup else []
+            return [self._task, *_nested_group_tasks(self._task)]
+        return list(_tasks_that_swallowed(self._task)) if self._has_unlimited_cleanup else []
 
     def _cancel(self) -> None:
         """Cancel the block's task, and count the cancellation for `close`."""
         self._on_cancel()
-        self._requests += self._task.cancel(self._messages[0])  # False, and so 0, if the task is done
+        self._own_cancellations += self._task.cancel(
+            self._messages[0]
+        )  # False, and so 0, if the task is done
 
     def _warn(self) -> None:
         """Log that the block is overdue."""
@@ -218,13 +226,13 @@ class CancellableBlock:
         Return whether the task is still handling an earlier cancellation or a `GrantLostError` (rule 1).
         """
         handled = list(_handled_by(self._task))
-        if any(isinstance(error, GrantLostError) and self._has_reported(error) for error in handled):
+        if any(isinstance(error, GrantLostError) and self._is_own_loss(error) for error in handled):
             return True
         # The task's count of cancellations is not enough, because one that was swallowed leaves it too high.
-        return self._task.cancelling() > self._before and (
-            any(block._requests for block in _ending[self._task])
+        return self._task.cancelling() > self._cancellations_before and (
+            any(block._own_cancellations for block in _ending_blocks[self._task])
             or any(isinstance(error, asyncio.CancelledError) for error in handled)
-            or _has_passed_it_on(self._task)
+            or _has_forwarded_cancellation(self._task)
         )
 
     def _waiting_outer(self) -> CancellableBlock | None:
@@ -232,10 +240,14 @@ class CancellableBlock:
         Return a surrounding block that has to end, too, and has postponed its cancellation because of this
         block.
         """
-        waiting = (block for block in _ending[self._task] if block._is_open and not block._requests)
-        return next((block for block in waiting if block._before == self._before), None)
+        waiting = (
+            block for block in _ending_blocks[self._task] if block._is_open and not block._own_cancellations
+        )
+        return next(
+            (block for block in waiting if block._cancellations_before == self._cancellations_before), None
+        )
 
-    def _take_over(self, inner: CancellableBlock, requests: int) -> None:
+    def _adopt_cancellations(self, inner: CancellableBlock, requests: int) -> None:
         """
         Adopt the cancellations of an inner block that has just closed, as if this block had made them.
 
@@ -243,7 +255,7 @@ class CancellableBlock:
         """
         self._on_cancel()
         self._messages += inner._messages
-        self._requests = requests
+        self._own_cancellations = requests
 
 
 class _WholeTask(CancellableBlock):
@@ -254,13 +266,13 @@ class _WholeTask(CancellableBlock):
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         super().__init__(task)
-        self._before = 0
+        self._cancellations_before = 0
         task.add_done_callback(self.stop_cancelling)
 
 
 def end_task(task: asyncio.Task[Any], message: str) -> None:
     """End a task that zkcoord has started, by the rules at the top of this module. Safe to call often."""
-    if not any(isinstance(block, _WholeTask) for block in _ending.get(task, ())):
+    if not any(isinstance(block, _WholeTask) for block in _ending_blocks.get(task, ())):
         _WholeTask(task).end(message)
 
 
@@ -335,16 +347,16 @@ def _handled_in(coroutine: object) -> list[object]:
     return gc.get_referents(coroutine)[-1:]
 
 
-def _swallowers(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+def _tasks_that_swallowed(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """
     Yield the tasks that have swallowed a cancellation, and so run code other than their cleanup.
 
     If `task` has passed the cancellation on to tasks that it awaits, these are examined instead of it.
     """
-    awaited = [*_own_members(task), *_tasks_behind(_awaited_by(task))]
+    awaited = [*_own_group_tasks(task), *_tasks_behind(_awaited_by(task))]
     if cancelled := [awaited_task for awaited_task in awaited if awaited_task.cancelling()]:
         for awaited_task in cancelled:
-            yield from _swallowers(awaited_task)
+            yield from _tasks_that_swallowed(awaited_task)
     elif not (task.done() or _is_leaving_group(task) or any(map(_is_reason_to_clean_up, _handled_by(task)))):
         yield task
 
@@ -361,16 +373,16 @@ def _is_reason_to_clean_up(error: object) -> bool:
     return False
 
 
-def _group_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+def _nested_group_tasks(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of each `TaskGroup` whose end a task waits for, also through other tasks and ``gather``."""
-    for group_task in _own_members(task):
+    for group_task in _own_group_tasks(task):
         yield group_task
-        yield from _group_members(group_task)
+        yield from _nested_group_tasks(group_task)
     for awaited_task in _tasks_behind(_awaited_by(task)):
-        yield from _group_members(awaited_task)
+        yield from _nested_group_tasks(awaited_task)
 
 
-def _own_members(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+def _own_group_tasks(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the tasks of the `TaskGroup` in whose ``__aexit__`` this very task waits."""
     for group_tasks in _own_groups(task):
         yield from group_tasks
@@ -429,7 +441,7 @@ def _await_chain(task: asyncio.Task[Any]) -> Iterator[object]:
             awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "ag_await", None)
 
 
-def _has_passed_it_on(task: asyncio.Task[Any]) -> bool:
+def _has_forwarded_cancellation(task: asyncio.Task[Any]) -> bool:
     """Whether a task's cancellation has gone to the tasks that it awaits, and these have not ended yet."""
     awaited = _awaited_by(task)
     if isinstance(awaited, asyncio.Task):

@@ -4,7 +4,7 @@ Keeps the process from exiting while one of zkcoord's threads opens a connection
 Drivers load certificates without the GIL, PyMySQL even for a connection without TLS. If the process exits
 meanwhile, OpenSSL frees what that thread is using, and the process ends with a segmentation fault.
 
-The exit waits at most `_WAIT_S`. That does not cover a slower connect, or locks that are used during an
+The exit waits at most `_EXIT_WAIT_S`. That does not cover a slower connect, or locks that are used during an
 `atexit` function that was registered before zkcoord was imported.
 """
 
@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from zkcoord._runtime import clock
 
 #: Longest wait of the exit, in seconds.
-_WAIT_S = 0.9
+_EXIT_WAIT_S = 0.9
 
 #: A connect that is this many seconds old is waiting for the network, even on a busy machine. The exit
 #: ignores it.
-_CONNECT_S = 2.5
+_MAX_CONNECT_AGE_S = 2.5
 
 #: Seconds after the exit's wait in which no connect begins; by then, Python has stopped its threads. Connects
 #: cannot be refused for good, since an `atexit` function that runs after zkcoord's may use a lock.
@@ -30,7 +30,7 @@ _PAUSE_POLL_S = 0.01
 _CONNECT_POLL_S = 0.001
 
 #: The start time of each connect that is in progress, by the id of its thread.
-_began: dict[int, float] = {}
+_connect_starts: dict[int, float] = {}
 # New connects wait until this time. None before `finish`, and after `resume`.
 _paused_until: float | None = None
 
@@ -42,18 +42,20 @@ def in_progress() -> Iterator[None]:
     nested.
     """
     thread = threading.get_ident()
-    if thread in _began:
+    if thread in _connect_starts:
         yield
         return
     try:
-        _began[thread] = clock.now()  # first: then either the exit sees this connect, or this sees the pause
+        _connect_starts[thread] = (
+            clock.now()
+        )  # first: then either the exit sees this connect, or this sees the pause
         while _is_paused():
-            del _began[thread]
+            del _connect_starts[thread]
             clock.sleep(_PAUSE_POLL_S)
-            _began[thread] = clock.now()
+            _connect_starts[thread] = clock.now()
         yield
     finally:
-        _began.pop(thread, None)
+        _connect_starts.pop(thread, None)
 
 
 def _is_paused() -> bool:
@@ -66,10 +68,12 @@ def finish() -> None:
     exit.
     """
     global _paused_until
-    deadline = clock.now() + _WAIT_S
+    deadline = clock.now() + _EXIT_WAIT_S
     _paused_until = deadline + _PAUSE_S
     with suppress(KeyboardInterrupt):  # it only ends the wait: the process is exiting already
-        while (starts := list(_began.values())) and clock.now() < min(deadline, max(starts) + _CONNECT_S):
+        while (starts := list(_connect_starts.values())) and clock.now() < min(
+            deadline, max(starts) + _MAX_CONNECT_AGE_S
+        ):
             clock.sleep(_CONNECT_POLL_S)
     _paused_until = clock.now() + _PAUSE_S
 
@@ -89,5 +93,5 @@ def are_finished() -> bool:
 def forget() -> None:
     """Forget the parent's connects, in a forked child."""
     global _paused_until
-    _began.clear()
+    _connect_starts.clear()
     _paused_until = None

@@ -15,36 +15,36 @@ from zkcoord import _platform
 child_hooks: list[Callable[[], None]] = []
 
 #: The id of the process in which the hooks have last run.
-_ran_in = os.getpid()
+_ran_in_pid = os.getpid()
 # The id of the process in which `after_fork_early` has run them, before Python's own call; otherwise 0.
-_ran_early_in = 0
+_ran_early_in_pid = 0
 
 
 def after_fork() -> None:
     """Run all hooks."""
-    global _ran_in
-    _ran_in = os.getpid()
+    global _ran_in_pid
+    _ran_in_pid = os.getpid()
     for hook in reversed(child_hooks):
         hook()
 
 
 def after_fork_early() -> None:
     """Run all hooks now, before Python calls them, if this is a child in which they have not run yet."""
-    global _ran_early_in
-    if _ran_in != os.getpid():
-        _ran_early_in = os.getpid()
+    global _ran_early_in_pid
+    if _ran_in_pid != os.getpid():
+        _ran_early_in_pid = os.getpid()
         after_fork()
 
 
-def _after_fork_in_turn() -> None:
+def _after_fork_unless_run_early() -> None:
     """
     Run all hooks, unless `after_fork_early` has run them in this child. Python calls this after each fork.
     """
-    global _ran_early_in
-    early_in, _ran_early_in = _ran_early_in, 0
-    if early_in != os.getpid():  # not `_ran_in`: in a new namespace, a child can have its parent's pid
+    global _ran_early_in_pid
+    early_in, _ran_early_in_pid = _ran_early_in_pid, 0
+    if early_in != os.getpid():  # not `_ran_in_pid`: in a new namespace, a child can have its parent's pid
         after_fork()
 
 
 if _platform.CAN_FORK:
-    os.register_at_fork(after_in_child=_after_fork_in_turn)
+    os.register_at_fork(after_in_child=_after_fork_unless_run_early)

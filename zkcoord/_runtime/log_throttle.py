@@ -6,7 +6,7 @@ from zkcoord._runtime import clock
 PERIOD_S = 60.0
 
 #: The maximum number of different keys that are logged in one period.
-MOST_KEYS = 200
+MAX_KEYS = 200
 
 
 class LogThrottle:
@@ -17,16 +17,16 @@ class LogThrottle:
     """
 
     def __init__(self) -> None:
-        self._began = 0.0
+        self._period_start = 0.0
         self._keys: set[str] = set()
 
     def should_log(self, key: str) -> bool:
         """Return whether to log the warning for `key` now."""
         now = clock.now()
-        if not self._keys or now - self._began >= PERIOD_S:
+        if not self._keys or now - self._period_start >= PERIOD_S:
             self._keys = set()
-            self._began = now
-        if key in self._keys or len(self._keys) >= MOST_KEYS:
+            self._period_start = now
+        if key in self._keys or len(self._keys) >= MAX_KEYS:
             return False
         self._keys.add(key)
         return True

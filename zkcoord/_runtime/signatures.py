@@ -21,10 +21,12 @@ annotated_signature_of = partial(inspect.signature, annotation_format=Format.FOR
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a signature to bind arguments to. It may lack the annotations."""
-    return annotated_signature_of(_bare(function, follow_wrapped), follow_wrapped=follow_wrapped)
+    return annotated_signature_of(
+        _without_annotations(function, follow_wrapped), follow_wrapped=follow_wrapped
+    )
 
 
-def _bare(function: Any, follow_wrapped: bool) -> Any:
+def _without_annotations(function: Any, follow_wrapped: bool) -> Any:
     """
     Return a stand-in for `function` with the same parameters and no annotations, only to be inspected.
 
@@ -37,9 +39,11 @@ def _bare(function: Any, follow_wrapped: bool) -> Any:
     if hasattr(function, "__signature__") or hasattr(function, "__partialmethod__"):
         return function
     if inspect.ismethod(function):
-        return MethodType(_bare(function.__func__, follow_wrapped), function.__self__)
+        return MethodType(_without_annotations(function.__func__, follow_wrapped), function.__self__)
     if isinstance(function, partial):
-        return partial(_bare(function.func, follow_wrapped), *function.args, **function.keywords)
+        return partial(
+            _without_annotations(function.func, follow_wrapped), *function.args, **function.keywords
+        )
     if inspect.isfunction(function) and not hasattr(function, "__text_signature__"):
         bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
         bare.__kwdefaults__ = function.__kwdefaults__
@@ -48,7 +52,7 @@ def _bare(function: Any, follow_wrapped: bool) -> Any:
     if call is type.__call__ and function.__new__ is object.__new__:  # a class
         call = function.__init__
     is_plain = inspect.isfunction(call) and not hasattr(function, "__code__")  # no proxy of a function
-    return MethodType(_bare(call, follow_wrapped), function) if is_plain else function
+    return MethodType(_without_annotations(call, follow_wrapped), function) if is_plain else function
 
 
 def set_signature(wrapper: Any, signature: inspect.Signature) -> None:

@@ -45,7 +45,7 @@ class PendingUpdate:
     result: Any | None = None
 
     @property
-    def can_board(self) -> bool:
+    def can_join_batch(self) -> bool:
         """
         Whether another call may add this change to its batch now.
 
@@ -98,7 +98,7 @@ class UpdateQueue:
         writer.unconfirmed_writes[write_id] = (version, value)
         batch = {writer: value}
         for waiting in list(self.updates) if self.first is writer else ():
-            if not waiting.can_board:
+            if not waiting.can_join_batch:
                 continue
             try:
                 new_value = waiting.change(value)
@@ -150,9 +150,9 @@ class UpdateQueue:
 
 
 # The queues that are in use, by process id and key.
-_lines: WeakValueDictionary[object, UpdateQueue] = WeakValueDictionary()
+_queues: WeakValueDictionary[object, UpdateQueue] = WeakValueDictionary()
 
 
 def update_queue_for(*key: object) -> UpdateQueue:
     """Return this process's queue for a key, and create it if needed. It lives as long as a call uses it."""
-    return _lines.setdefault((os.getpid(), *key), UpdateQueue())
+    return _queues.setdefault((os.getpid(), *key), UpdateQueue())

@@ -38,7 +38,7 @@ class GroupWatch(ConfigWatch):
         """Return a feed that polls the store, and yields the group's members by id."""
         return self._store.poll_members()
 
-    def _try_s(self) -> float:
+    def _request_timeout_s(self) -> float:
         """Return the seconds that a call with ``timeout=0`` waits for the first state."""
         return self._store.request_timeout_s
 
@@ -46,7 +46,7 @@ class GroupWatch(ConfigWatch):
         """Return the error to raise after a timeout: `error`, or if that is None, the store's own timeout error."""
         return error or self._store.persistent_entry._timeout_error()
 
-    def _is_over(self, source: Any) -> bool:
+    def _has_source_ended(self, source: Any) -> bool:
         """Return whether no more states will arrive, which here means that the process is exiting."""
         return process.is_exiting()
 
@@ -56,7 +56,7 @@ class GroupWatch(ConfigWatch):
 
         For each member's id, `state` has the member's data, its token, and the token of its last change.
         """
-        if self._config is not None and state == self._seen:
+        if self._config is not None and state == self._fingerprint:
             return self._config, state
         newest_token = max((change_token for _, _, change_token in state.values()), default=0)
         return Config({quote(id): data for id, (data, _, _) in state.items()}, True, newest_token), state

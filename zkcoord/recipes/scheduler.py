@@ -49,7 +49,7 @@ from zkcoord.recipes.scheduled import OnceFunction
 log: logging.Logger = logging.getLogger("zkcoord.recipes.scheduler")
 
 #: Seconds that `AsyncScheduler.stop` gives cancelled work to record its end in the store.
-_RECORD_S = 2.0
+_RECORD_TIMEOUT_S = 2.0
 
 
 class _ScheduledFunction:
@@ -61,14 +61,14 @@ class _ScheduledFunction:
     Attributes:
         call: the function as the user has given it, with all its decorators.
         name: the function's name, for messages.
-        known: what `once` has recorded about the function, such as its schedule and options.
-        table: computes the scheduled times.
-        job: returns a new `Job` or `AsyncJob`, through which the job's records in the store are read and written.
+        once_function: what `once` has recorded about the function, such as its schedule and options.
+        timetable: computes the scheduled times.
+        make_job: returns a new `Job` or `AsyncJob`, through which the job's records in the store are read and written.
         path: the job's path.
     """
 
     def __init__(self, function: Callable[[], object]) -> None:
-        inner, arguments, keywords = _unwrapped(function)
+        inner, arguments, keywords = _unwrap(function)
         name = getattr(inner, "__qualname__", None) or f"{inner!r:.80}"
         once_function = getattr(inner, "_zkcoord_once", None)
         if not isinstance(once_function, OnceFunction):
@@ -93,12 +93,12 @@ class _ScheduledFunction:
             ) from None
         self.call: Callable[[], Any] = function
         self.name = name
-        self.known = once_function
-        self.table: Timetable = timetable
-        self.job: Callable[[], Any] = functools.partial(once_function.job, *arguments, **keywords)
-        self.path: str = self.job().path
+        self.once_function = once_function
+        self.timetable: Timetable = timetable
+        self.make_job: Callable[[], Any] = functools.partial(once_function.job, *arguments, **keywords)
+        self.path: str = self.make_job().path
 
-    def tell(
+    def log_event(
         self, level: int, event: str, text: str, error: BaseException | None, fields: dict[str, object]
     ) -> None:
         """Log an event of this job, with the traceback of `error` if there is one. A ``sys.exit(0)`` is not logged."""
@@ -109,17 +109,17 @@ class _ScheduledFunction:
                 log.log(level, "%s: %s", self.path, text, exc_info=error, extra=extra)
 
 
-def _unwrapped(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+def _unwrap(function: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
     """Return the function within partials and bound methods, and the arguments that these give it."""
     if isinstance(function, functools.partial):
-        inner, arguments, keywords = _unwrapped(function.func)
+        inner, arguments, keywords = _unwrap(function.func)
         return inner, (*arguments, *function.args), {**keywords, **function.keywords}
     if inspect.ismethod(function):
         return function.__func__, (function.__self__,), {}
     return function, (), {}
 
 
-def _checked(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunction]:
+def _check_functions(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunction]:
     """
     Check the functions of a scheduler, and return a `_ScheduledFunction` for each.
 
@@ -129,7 +129,7 @@ def _checked(functions: tuple[Callable[[], object], ...]) -> list[_ScheduledFunc
         raise ConfigError("a scheduler needs at least one function")
     function_by_job: dict[tuple[str, object], _ScheduledFunction] = {}
     for function in map(_ScheduledFunction, functions):
-        client = function.known.client
+        client = function.once_function.client
         client_key = client if isinstance(client, str) else id(client)
         first = function_by_job.setdefault((function.path, client_key), function)
         if first is not function:
@@ -148,11 +148,11 @@ class _PlainTimerJob(TimerJob):
     """
 
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
-        super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
+        super().__init__(function.make_job(), function.once_function.schedule, function.timetable, catch_up_s)
         self._function = function
         # A plain function cannot be cancelled, so the timer treats it as hung if it still runs when
         # ``max_hold`` and the retry delay have passed.
-        self.unstoppable_after_s = function.known.options.max_hold or math.inf
+        self.unstoppable_after_s = function.once_function.options.max_hold or math.inf
 
     def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         """
@@ -160,21 +160,21 @@ class _PlainTimerJob(TimerJob):
         """
         # `user_call` marks the user's code. It surrounds the whole call: decorators above `once` may use the database,
         # too.
-        with user_call(has_caller=False), self._function.known.with_planned_slot(slot, admit):
+        with user_call(has_caller=False), self._function.once_function.with_planned_slot(slot, admit):
             self._function.call()
 
     def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
         """Log an event that the timer reports. `cause` is an error whose traceback may help."""
-        self._function.tell(level, event, text, cause, fields)
+        self._function.log_event(level, event, text, cause, fields)
 
 
 class _CoroutineTimerJob(AsyncTimerJob):
     """A coroutine function, as a job of an `AsyncJobTimer`. That timer runs each job that is due in a task."""
 
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
-        super().__init__(function.job(), function.known.schedule, function.table, catch_up_s)
+        super().__init__(function.make_job(), function.once_function.schedule, function.timetable, catch_up_s)
         self._function = function
 
     async def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
@@ -182,14 +182,14 @@ class _CoroutineTimerJob(AsyncTimerJob):
         Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
         """
         async with user_call_async(has_caller=False):
-            with self._function.known.with_planned_slot(slot, admit):
+            with self._function.once_function.with_planned_slot(slot, admit):
                 await self._function.call()
 
     def log_event(
         self, level: int, event: str, text: str, cause: BaseException | None = None, **fields: object
     ) -> None:
         """Log an event that the timer reports. `cause` is an error whose traceback may help."""
-        self._function.tell(level, event, text, cause, fields)
+        self._function.log_event(level, event, text, cause, fields)
 
 
 class Scheduler:
@@ -224,8 +224,10 @@ class Scheduler:
 
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
-        self._functions = _checked(functions)
-        if names := [function.name for function in self._functions if function.known.is_coroutine_function]:
+        self._functions = _check_functions(functions)
+        if names := [
+            function.name for function in self._functions if function.once_function.is_coroutine_function
+        ]:
             raise ConfigError(
                 f"{names[0]} is a coroutine function: use AsyncScheduler, which takes both kinds"
             )
@@ -305,7 +307,7 @@ class AsyncScheduler:
 
     def __init__(self, *functions: Callable[[], object], catch_up: float | timedelta | None = None) -> None:
         self._catch_up_s = optional_seconds("catch_up", catch_up)
-        self._functions = _checked(functions)
+        self._functions = _check_functions(functions)
         # The timer for coroutine functions, and the timer for plain functions if there are any. None until the first
         # `start`.
         self._timers: tuple[AsyncJobTimer, JobTimer | None] | None = None
@@ -318,12 +320,12 @@ class AsyncScheduler:
         coroutine_jobs: list[AsyncTimerJob] = [
             _CoroutineTimerJob(function, self._catch_up_s)
             for function in self._functions
-            if function.known.is_coroutine_function
+            if function.once_function.is_coroutine_function
         ]
         plain_jobs: list[TimerJob] = [
             _PlainTimerJob(function, self._catch_up_s)
             for function in self._functions
-            if not function.known.is_coroutine_function
+            if not function.once_function.is_coroutine_function
         ]
         task_timer = AsyncJobTimer(coroutine_jobs)
         thread_timer = JobTimer(plain_jobs) if plain_jobs else None
@@ -373,7 +375,7 @@ class AsyncScheduler:
             raise
         if not has_ended:
             task_timer.cancel()
-            task_timer.is_overdue = not await task_timer.stop(_RECORD_S)
+            task_timer.is_overdue = not await task_timer.stop(_RECORD_TIMEOUT_S)
         if thread_timer is None or await run_in_thread(lambda: thread_timer.stop(deadline.remaining())):
             return has_ended
         thread_timer.is_overdue = True

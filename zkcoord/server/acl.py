@@ -32,7 +32,7 @@ _IPV4_BITS = 32
 
 # The maximum total length of the ids that replace the ``auth`` entries of one ACL. Many ids times many entries would
 # use up the memory, and a real server could not read the transaction.
-MAX_OWN_CHARS = 500_000
+MAX_EXPANDED_AUTH_CHARS = 500_000
 
 
 def digest_id(credentials: str) -> Id:
@@ -71,10 +71,10 @@ def fix_acl(acl: Iterable[ACL], auth: Sequence[Id]) -> tuple[ACL, ...]:
         if scheme == "auth":
             expanded = [ACL(entry.perms, id_) for id_ in auth if id_.scheme == "digest"]
             expanded_chars += sum(len(id_.id or "") for _, id_ in expanded)
-            if not expanded or expanded_chars > MAX_OWN_CHARS:
+            if not expanded or expanded_chars > MAX_EXPANDED_AUTH_CHARS:
                 raise OperationError(Code.INVALID_ACL)
             fixed += expanded
-        elif entry.id == ANYONE or _is_valid(scheme, name):
+        elif entry.id == ANYONE or _is_valid_id(scheme, name):
             fixed.append(entry)
         else:
             raise OperationError(Code.INVALID_ACL)
@@ -85,7 +85,7 @@ def fix_acl(acl: Iterable[ACL], auth: Sequence[Id]) -> tuple[ACL, ...]:
     return OPEN_ACL if result == OPEN_ACL else result
 
 
-def _is_valid(scheme: str | None, name: str | None) -> bool:
+def _is_valid_id(scheme: str | None, name: str | None) -> bool:
     """Return whether the name is well-formed for the scheme ``digest`` or ``ip``; False for any other scheme."""
     if name is None:
         return False
@@ -93,7 +93,7 @@ def _is_valid(scheme: str | None, name: str | None) -> bool:
         return len(_java_split(name)) == 2
     if scheme == "ip":
         address, _, bits = name.partition("/")
-        return _ipv4(address) is not None and ("/" not in name or _prefix_bits(bits) is not None)
+        return _parse_ipv4(address) is not None and ("/" not in name or _parse_prefix_bits(bits) is not None)
     return False
 
 
@@ -105,7 +105,7 @@ def _java_split(text: str) -> list[str]:
     return parts
 
 
-def _ipv4(text: str) -> int | None:
+def _parse_ipv4(text: str) -> int | None:
     """Return a dotted IPv4 address as a 32-bit number; None if the text is no such address."""
     parts = text.split(".")
     if len(parts) != 4 or not all(_NUMBER.fullmatch(part) for part in parts):
@@ -116,7 +116,7 @@ def _ipv4(text: str) -> int | None:
     return int.from_bytes(bytes(numbers), "big")
 
 
-def _prefix_bits(text: str) -> int | None:
+def _parse_prefix_bits(text: str) -> int | None:
     """Return the prefix length that follows the slash in ``10.0.0.0/8``; None unless it is a number from 0 to 32."""
     if not _NUMBER.fullmatch(text) or not 0 <= int(text) <= _IPV4_BITS:
         return None
@@ -128,9 +128,9 @@ def _ip_matches(client_address: str, expression: str) -> bool:
     Return whether a client's address matches an ACL's ``ADDRESS`` or ``ADDRESS/BITS``; False if either is invalid.
     """
     address, slash, bits_text = expression.partition("/")
-    network = _ipv4(address)
-    client_number = _ipv4(client_address)
-    bits = _prefix_bits(bits_text) if slash else _IPV4_BITS
+    network = _parse_ipv4(address)
+    client_number = _parse_ipv4(client_address)
+    bits = _parse_prefix_bits(bits_text) if slash else _IPV4_BITS
     if network is None or client_number is None or bits is None:
         return False
     return network >> (_IPV4_BITS - bits) == client_number >> (_IPV4_BITS - bits)

@@ -22,18 +22,18 @@ class CallQueue:
     """
 
     def __init__(self) -> None:
-        self._in, self._out = socket.socketpair()
-        self._in.setblocking(False)
-        self._out.setblocking(False)
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
         self._waiting: deque[Callable[[], None]] = deque()
         # Guards `is_closed`, so that no function is queued after `close`. It is a bare lock because a profiler wraps
         # `threading.Lock`, and Ctrl-C could leave the wrapper locked.
-        self._gate = _thread.allocate_lock()
+        self._close_lock = _thread.allocate_lock()
         self.is_closed: bool = False
 
     def fileno(self) -> int:
         """Return the descriptor for a selector."""
-        return self._in.fileno()
+        return self._wake_reader.fileno()
 
     def call[T](self, function: Callable[[], T]) -> T:
         """Run a function on the other thread; return its result or raise its error, or RuntimeError after `close`."""
@@ -45,7 +45,7 @@ class CallQueue:
             except BaseException as error:  # raised in the calling thread
                 future.set_exception(error)
 
-        with self._gate:
+        with self._close_lock:
             if self.is_closed:
                 raise RuntimeError("the embedded server is not running: call start() first")
             self._waiting.append(run)
@@ -54,14 +54,14 @@ class CallQueue:
 
     def close(self) -> None:
         """Reject further calls, and wake the thread. May be called again."""
-        with self._gate:
+        with self._close_lock:
             self.is_closed = True
         self._wake()
 
     def run(self) -> None:
         """Consume the wake-up bytes, and run all queued functions."""
         try:
-            self._in.recv(RECEIVE_BYTES)
+            self._wake_reader.recv(RECEIVE_BYTES)
         except BlockingIOError:
             pass
         while self._waiting:
@@ -71,19 +71,19 @@ class CallQueue:
         """Run the remaining functions and close the descriptors."""
         self.close()
         self.run()
-        self._out.close()  # first: a late wake-up must not raise SIGPIPE
-        self._in.close()
+        self._wake_writer.close()  # first: a late wake-up must not raise SIGPIPE
+        self._wake_reader.close()
 
     def abandon(self) -> None:
         """Close the descriptors in a forked child."""
-        self._gate = _thread.allocate_lock()  # a thread of the parent may have held the old one
+        self._close_lock = _thread.allocate_lock()  # a thread of the parent may have held the old one
         self.is_closed = True
-        self._in.close()
-        self._out.close()
+        self._wake_reader.close()
+        self._wake_writer.close()
 
     def _wake(self) -> None:
         """Make the socket readable, so that the selector of the serving thread returns."""
         try:
-            self._out.send(b"!")
+            self._wake_writer.send(b"!")
         except OSError:  # buffer full: a wake-up is already pending; closed: the thread has ended
             pass

@@ -58,10 +58,10 @@ def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> s
         case b"srvr":
             return f"Zookeeper version: {info.version}\n{_statistics(engine)}"
         case b"stat":
-            clients = "".join(_client(link, is_brief=True) for link in links.values())
+            clients = "".join(_connection_line(link, is_brief=True) for link in links.values())
             return f"Zookeeper version: {info.version}\nClients:\n{clients}\n{_statistics(engine)}"
         case b"cons":
-            return "".join(_client(link, is_brief=False) for link in links.values()) + "\n"
+            return "".join(_connection_line(link, is_brief=False) for link in links.values()) + "\n"
         case b"conf":
             return _conf(engine, info)
         case b"mntr":
@@ -74,13 +74,14 @@ def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> s
         case b"wchc":
             by_watcher = watches.by_watcher.items()
             groups = [
-                _group(f"0x{links[number].session_id:x}", sorted(paths)) for number, paths in by_watcher
+                _indented_list(f"0x{links[number].session_id:x}", sorted(paths))
+                for number, paths in by_watcher
             ]
             return "".join(groups) + "\n"
         case b"wchp":
             by_path = watches.by_path.items()
             groups = [
-                _group(path, [f"0x{links[number].session_id:x}" for number in watchers])
+                _indented_list(path, [f"0x{links[number].session_id:x}" for number in watchers])
                 for path, watchers in by_path
             ]
             return "".join(groups) + "\n"
@@ -94,7 +95,7 @@ def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> s
     return None
 
 
-def _group(title: str, lines: Iterable[str]) -> str:
+def _indented_list(title: str, lines: Iterable[str]) -> str:
     """Return a title line, followed by the lines, each indented by a tab."""
     return f"{title}\n" + "".join(f"\t{line}\n" for line in lines)
 
@@ -109,7 +110,7 @@ def _statistics(engine: ServerEngine) -> str:
     )
 
 
-def _client(link: ServerConnection, is_brief: bool) -> str:
+def _connection_line(link: ServerConnection, is_brief: bool) -> str:
     """Return one connection's line: brief for ``stat``, or with its session and latest request for ``cons``."""
     has_session = int(link.session_id != 0)
     text = f" /{link.address}:{link.port}[{has_session}](queued=0,recved={link.received},sent={link.sent}"
@@ -167,12 +168,12 @@ def _dump(engine: ServerEngine) -> str:
     text = f"SessionTracker dump:\nSession Sets ({len(by_due)})/({len(engine.sessions.sessions)}):\n"
     for due_ms, ids in by_due:
         due = datetime.fromtimestamp(due_ms / 1000, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")
-        text += _group(f"{len(ids)} expire at {due}:", [f"0x{session_id:x}" for session_id in ids])
+        text += _indented_list(f"{len(ids)} expire at {due}:", [f"0x{session_id:x}" for session_id in ids])
     text += f"ephemeral nodes dump:\nSessions with Ephemerals ({len(ephemerals)}):\n"
     for session_id, paths in ephemerals.items():
-        text += _group(f"0x{session_id:x}:", paths)
+        text += _indented_list(f"0x{session_id:x}:", paths)
     links = engine.connections.values()
-    return text + _group(
+    return text + _indented_list(
         "Connections dump:",
         [f"ip: /{link.address}:{link.port} sessionId: 0x{link.session_id:x}" for link in links],
     )

@@ -40,16 +40,16 @@ from zkcoord.server.txn_log import encode_entry, encode_file_header
 SNAPSHOT_EVERY = 25_000
 #: A log file of this size also triggers a snapshot.
 SNAPSHOT_EVERY_BYTES = 64 * 1024 * 1024
-#: Space is reserved in steps of this size plus `Journal._reserve`.
+#: Space is reserved in steps of this size plus `Journal._min_available_bytes`.
 STEP_BYTES = 4 * 1024 * 1024
 # Reserved for about 15,000 deletes and ends of sessions, so that clients can still free space on a full disk.
 RESERVE_BYTES = 1024 * 1024
 # With less reserved space than this, deletes and ends of sessions are rejected too.
-LAST_BYTES = 64 * 1024
+MIN_BYTES_FOR_DELETES = 64 * 1024
 #: The errors that mean that the disk is full.
-FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: Seconds before the next attempt to reserve space on a full disk.
-RETRY_S = 1.0
+RESERVE_RETRY_S = 1.0
 #: Seconds before the next attempt to start a snapshot, after an error.
 SNAPSHOT_RETRY_S = 30.0
 
@@ -70,20 +70,20 @@ class Journal:
 
     def __init__(self, root: Path, max_entry_bytes: int) -> None:
         # The minimum of unused space that a create or change needs.
-        self._reserve = RESERVE_BYTES + max_entry_bytes
-        self._step = STEP_BYTES + self._reserve  # how many bytes to reserve at a time
+        self._min_available_bytes = RESERVE_BYTES + max_entry_bytes
+        self._step_bytes = STEP_BYTES + self._min_available_bytes  # how many bytes to reserve at a time
         self._buffer = bytearray()  # entries that wait for the next sync
         self._fd = -1  # the open log file; -1 = none
         self._end = 0  # where its last synced entry ends
         self._size = 0  # its size, with the reserved space
         self._batch = 0  # the number of the batch in the buffer
-        self._count = 0  # transactions since the last snapshot
+        self._count_since_snapshot = 0  # transactions since the last snapshot
         self._zxid = 0  # the zxid of the last transaction
         self._is_full = False
         self._retry_at = 0.0  # when to try again to reserve space
         self._snapshot_at = 0.0  # no snapshot starts before this time
-        self._snapshots: subprocess.Popen[bytes] | None = None  # the process for the latest snapshot
-        self._folder, self._lock = open_folder(root)  # `_lock` is the descriptor of the lock file
+        self._snapshot_process: subprocess.Popen[bytes] | None = None  # the process for the latest snapshot
+        self._folder, self._lock_fd = open_folder(root)  # `_lock_fd` is the descriptor of the lock file
         self._path = self._folder  # `load` sets the log's path
 
     def load(self, zxid: int = 0) -> ServerState:
@@ -105,11 +105,13 @@ class Journal:
             write_snapshot(self._folder, loaded.state)  # a real server rejects logs without a snapshot
         purge(self._folder, loaded.snapshot_zxid)
         self._zxid = loaded.state.tree.last_zxid
-        self._count = loaded.replayed
+        self._count_since_snapshot = loaded.replayed
         if loaded.last_log is not None:
-            self._continue(loaded.last_log)
-        elif not self._open_new():
-            raise ConfigError(f"no space for a log in {self._folder}: it needs {(self._step >> 20) + 1} MB")
+            self._continue_log(loaded.last_log)
+        elif not self._open_new_log():
+            raise ConfigError(
+                f"no space for a log in {self._folder}: it needs {(self._step_bytes >> 20) + 1} MB"
+            )
         return loaded.state
 
     # --- for the engine --------------------------------------------------------------------------------------------
@@ -120,23 +122,25 @@ class Journal:
 
         If the disk is full, creates and updates are refused first. Deletes and ends of sessions may use the reserve.
         """
-        if self._room() < self._reserve and time.monotonic() >= self._retry_at:
+        if self._available_bytes() < self._min_available_bytes and time.monotonic() >= self._retry_at:
             self.sync()
-            self._reserve_room()
-        was_full, self._is_full = self._is_full, self._room() < self._reserve
+            self._reserve_space()
+        was_full, self._is_full = self._is_full, self._available_bytes() < self._min_available_bytes
         if self._is_full and not was_full:
             event = as_event("disk.full", directory=str(self._folder))
             log.error("the disk of %s is full: creates and changes are refused", self._folder, extra=event)
         elif was_full and not self._is_full:
             event = as_event("disk.has_room", directory=str(self._folder))
             log.warning("the disk of %s has room again", self._folder, extra=event)
-        return self._room() >= (self._reserve if needs_space(change) else LAST_BYTES)
+        return self._available_bytes() >= (
+            self._min_available_bytes if needs_space(change) else MIN_BYTES_FOR_DELETES
+        )
 
     def append(self, transaction: Transaction) -> None:
         """Buffer the next transaction. Next: ``sync``, before any client learns of it."""
         self._buffer += encode_entry(transaction, self._batch, is_first=not self._buffer)
         self._zxid = transaction.zxid
-        self._count += 1
+        self._count_since_snapshot += 1
 
     # --- for the transport -----------------------------------------------------------------------------------------
 
@@ -164,7 +168,7 @@ class Journal:
         self._size = max(self._size, self._end)
         self._buffer.clear()
         self._batch += 1
-        is_due = self._count >= SNAPSHOT_EVERY or self._end >= SNAPSHOT_EVERY_BYTES
+        is_due = self._count_since_snapshot >= SNAPSHOT_EVERY or self._end >= SNAPSHOT_EVERY_BYTES
         if is_due and time.monotonic() >= self._snapshot_at:
             try:
                 self._start_snapshot()
@@ -175,29 +179,29 @@ class Journal:
 
     def close(self) -> None:
         """Close the log and unlock the folder. Buffered transactions are discarded."""
-        if self._snapshots is not None:
-            self._snapshots.kill()
-            self._snapshots.wait()
-        if self._lock >= 0:
+        if self._snapshot_process is not None:
+            self._snapshot_process.kill()
+            self._snapshot_process.wait()
+        if self._lock_fd >= 0:
             # Closing the descriptor is not enough: a new child process may still have a copy of it.
-            fcntl.flock(self._lock, fcntl.LOCK_UN)
+            fcntl.flock(self._lock_fd, fcntl.LOCK_UN)
         self.abandon()
 
     def abandon(self) -> None:
         """Close the descriptors without unlocking the folder, for a forked child."""
-        for fd in (self._fd, self._lock):
+        for fd in (self._fd, self._lock_fd):
             if fd >= 0:
                 os.close(fd)
         self._fd = -1
-        self._lock = -1
+        self._lock_fd = -1
 
     # --- files -----------------------------------------------------------------------------------------------------
 
-    def _room(self) -> int:
+    def _available_bytes(self) -> int:
         """Return how many reserved bytes are left after the synced and the buffered entries."""
         return self._size - self._end - len(self._buffer)
 
-    def _open_new(self) -> bool:
+    def _open_new_log(self) -> bool:
         """Start a new log file with the next transaction; False if the disk is full."""
         path = self._folder / f"log.{self._zxid + 1:x}"
         did_exist = path.exists()
@@ -205,7 +209,7 @@ class Journal:
         header = encode_file_header(file_identity(os.fstat(fd)))
         is_ready = False
         try:
-            if not self._extend(fd, header + bytes(self._step), 0):
+            if not self._extend(fd, header + bytes(self._step_bytes), 0):
                 return False
             sync_folder(self._folder)
             if self._fd >= 0:
@@ -223,11 +227,11 @@ class Journal:
         self._path = path
         self._fd = fd
         self._end = len(header)
-        self._size = len(header) + self._step
+        self._size = len(header) + self._step_bytes
         self._batch = 1
         return True
 
-    def _continue(self, last_log: LastLog) -> None:
+    def _continue_log(self, last_log: LastLog) -> None:
         """Continue the last log file, with the space that it has reserved."""
         self._fd = os.open(last_log.path, os.O_RDWR)
         self._path = last_log.path
@@ -239,9 +243,9 @@ class Journal:
         _write(self._fd, os.pread(self._fd, self._end, 0), 0)
         os.fsync(self._fd)
 
-    def _reserve_room(self) -> None:
+    def _reserve_space(self) -> None:
         """Reserve more space by writing zeros, unless the disk is full."""
-        self._extend(self._fd, bytes(self._step), self._size)
+        self._extend(self._fd, bytes(self._step_bytes), self._size)
         self._size = os.fstat(self._fd).st_size
 
     def _extend(self, fd: int, data: bytes, offset: int) -> bool:
@@ -256,9 +260,9 @@ class Journal:
             _write(fd, data, offset)
             os.fsync(fd)
         except OSError as error:
-            if error.errno not in FULL:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise JournalError(f"cannot write to {self._folder}: {error.strerror}") from error
-            self._retry_at = time.monotonic() + RETRY_S
+            self._retry_at = time.monotonic() + RESERVE_RETRY_S
             return False
         return True
 
@@ -269,8 +273,8 @@ class Journal:
         Nothing starts while the previous process runs, or if the disk is full. If the previous process has succeeded,
         first delete the files that are no longer needed.
         """
-        if self._snapshots is not None:
-            code = self._snapshots.poll()
+        if self._snapshot_process is not None:
+            code = self._snapshot_process.poll()
             if code is None:
                 return
             if code:
@@ -278,11 +282,11 @@ class Journal:
                 log.error("writing a snapshot of %s failed with code %d", self._folder, code, extra=event)
             else:
                 purge(self._folder)
-            self._snapshots = None
-        if not self._open_new():
+            self._snapshot_process = None
+        if not self._open_new_log():
             return
-        self._count = 0
-        self._snapshots = compact(self._folder, self._zxid + 1)
+        self._count_since_snapshot = 0
+        self._snapshot_process = compact(self._folder, self._zxid + 1)
 
 
 def compact(folder: Path, zxid: int) -> subprocess.Popen[bytes]:

@@ -117,7 +117,7 @@ def prepare(tree: DataTree, op: int, body: Record | None, client: ServerConnecti
     try:
         if body is None:
             raise OperationError(Code.MARSHALLING_ERROR)
-        return _check(Overlay(tree), op, body, client)
+        return _check_operation(Overlay(tree), op, body, client)
     except OperationError as error:
         return Failed(error.code)
 
@@ -149,7 +149,7 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: ServerConnecti
             continue
         try:
             op, body = _as_in_multi(operation)
-            change = _check(overlay, op, body, client)
+            change = _check_operation(overlay, op, body, client)
             if isinstance(change, CreateNode):
                 acl_bytes += memory.acl_bytes(change.acl)
                 if acl_bytes > memory.MAX_REQUEST_BYTES:
@@ -186,7 +186,7 @@ def _as_in_multi(operation: SubRequest) -> tuple[int, Record]:
     return op, body
 
 
-def _check(overlay: Overlay, op: int, body: Record, client: ServerConnection) -> NodeChange:
+def _check_operation(overlay: Overlay, op: int, body: Record, client: ServerConnection) -> NodeChange:
     """Check one operation, record it in the overlay, and return its change; raises OperationError if it is rejected."""
     match op, body:
         case _, CreateRequest() | CreateTTLRequest():

@@ -82,17 +82,17 @@ class Replica:
                 if "\0" in path:
                     raise OperationError(Code.BAD_ARGUMENTS)
                 if self.exists_needs_read and tree.find(path) is not None:
-                    self._readable(path, client)
+                    self._readable_node(path, client)
                 if watch:  # even if the node does not exist: the watch fires when it is created
                     watches.data.add(path, watcher)
-                return StatResponse(self._node(path).stat())
+                return StatResponse(self._existing_node(path).stat())
             case Op.GET_DATA, PathWatchRequest(path, watch):
-                node = self._readable(path, client)
+                node = self._readable_node(path, client)
                 if watch:
                     watches.data.add(path, watcher)
                 return GetDataResponse(node.data, node.stat())
             case Op.GET_CHILDREN | Op.GET_CHILDREN2, PathWatchRequest(path, watch):
-                node = self._readable(path, client)
+                node = self._readable_node(path, client)
                 if watch:
                     watches.children.add(path, watcher)
                 names = node.child_names()
@@ -111,26 +111,26 @@ class Replica:
                     return TextsResponse(paths)
                 return TextsResponse(tuple(path for path in paths if path.startswith(prefix)))
             case Op.GET_ALL_CHILDREN_NUMBER, PathRequest(path):
-                self._readable(path, client)
+                self._readable_node(path, client)
                 return IntResponse(tree.all_children_number(path))
             case Op.GET_ACL, PathRequest(path):
-                node = self._readable(path, client, Perm.READ | Perm.ADMIN)
+                node = self._readable_node(path, client, Perm.READ | Perm.ADMIN)
                 acl = node.acl if has_permission(node.acl, Perm.ADMIN, client.auth) else masked(node.acl)
                 return GetACLResponse(acl, node.stat())
             case Op.WHO_AM_I, _:
                 return WhoAmIResponse(client_infos(client.auth))
             case Op.ADD_WATCH, PathTypeRequest(path, type_):
-                watches.add(path, watcher, _member(WatchMode, type_))
+                watches.add(path, watcher, _to_enum(WatchMode, type_))
                 return IntResponse(Code.OK)
             case Op.CHECK_WATCHES, PathTypeRequest(path, type_):
-                watcher_type = _member(WatcherType, type_)
+                watcher_type = _to_enum(WatcherType, type_)
                 if path and "/" not in path:
                     raise OperationError(Code.MARSHALLING_ERROR)
                 if not watches.contains(path, watcher_type):
                     raise OperationError(Code.NO_WATCHER)
                 return None
             case Op.REMOVE_WATCHES, PathTypeRequest(path, type_):
-                if not watches.remove(path, _member(WatcherType, type_), watcher):
+                if not watches.remove(path, _to_enum(WatcherType, type_), watcher):
                     raise OperationError(Code.NO_WATCHER)
                 return None
         raise OperationError(Code.UNIMPLEMENTED)
@@ -164,21 +164,21 @@ class Replica:
         except OperationError as error:
             return error_result(error.code)
 
-    def _node(self, path: str) -> DataNode:
+    def _existing_node(self, path: str) -> DataNode:
         """Return the node at a path; raises OperationError if there is none."""
         node = self.tree.find(path)
         if node is None:
             raise OperationError(Code.NO_NODE)
         return node
 
-    def _readable(self, path: str, client: ServerConnection, perm: int = Perm.READ) -> DataNode:
+    def _readable_node(self, path: str, client: ServerConnection, perm: int = Perm.READ) -> DataNode:
         """Return a node; raises OperationError if it is missing, or the client has none of the bits in `perm`."""
-        node = self._node(path)
+        node = self._existing_node(path)
         check_acl(node.acl, perm, client.auth)
         return node
 
 
-def _member[E: IntEnum](kind: type[E], number: int) -> E:
+def _to_enum[E: IntEnum](kind: type[E], number: int) -> E:
     """Convert a number in a request to a member of an enum; raises OperationError if the enum lacks it."""
     try:
         return kind(number)

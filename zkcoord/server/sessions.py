@@ -106,7 +106,7 @@ class SessionTracker:
         self._next_id = first_id
         self._secret = secret
         # The session ids by the time at which they expire. Each inner dict is an ordered set.
-        self._due: dict[int, dict[int, None]] = {}
+        self._ids_by_due_ms: dict[int, dict[int, None]] = {}
 
     def password(self, session_id: int) -> bytes:
         """Return a session's password. With a secret, it cannot be derived from the id."""
@@ -138,34 +138,34 @@ class SessionTracker:
         session.timeout_ms = timeout_ms
         due_ms = ((now_ms + timeout_ms) // self._tick_ms + 1) * self._tick_ms
         if due_ms != session.due_ms:
-            self._forget_due(session)
+            self._unschedule_expiry(session)
             session.due_ms = due_ms
-            self._due.setdefault(due_ms, {})[session_id] = None
+            self._ids_by_due_ms.setdefault(due_ms, {})[session_id] = None
         return True
 
     def end(self, session_id: int) -> None:
         """Remove a session, if it exists. The engine deletes its ephemeral nodes separately."""
         session = self.sessions.pop(session_id, None)
         if session is not None:
-            self._forget_due(session)
+            self._unschedule_expiry(session)
 
     def expired_ids(self, now_ms: int) -> list[int]:
         """Return the ids of expired sessions, the oldest expiry first."""
-        ticks = sorted(due_ms for due_ms in self._due if due_ms <= now_ms)
-        return [session_id for due_ms in ticks for session_id in self._due[due_ms]]
+        ticks = sorted(due_ms for due_ms in self._ids_by_due_ms if due_ms <= now_ms)
+        return [session_id for due_ms in ticks for session_id in self._ids_by_due_ms[due_ms]]
 
     def next_due_ms(self) -> int | None:
         """When the next session expires; None if there are no sessions."""
-        return min(self._due, default=None)
+        return min(self._ids_by_due_ms, default=None)
 
     def ids_by_expiry(self) -> list[tuple[int, list[int]]]:
         """Return the ids of all sessions, grouped by the time at which they expire, earliest first."""
-        return [(due_ms, list(self._due[due_ms])) for due_ms in sorted(self._due)]
+        return [(due_ms, list(self._ids_by_due_ms[due_ms])) for due_ms in sorted(self._ids_by_due_ms)]
 
-    def _forget_due(self, session: LiveSession) -> None:
+    def _unschedule_expiry(self, session: LiveSession) -> None:
         """Remove a session from the table of expiry times, if it is there."""
-        ids = self._due.get(session.due_ms)
+        ids = self._ids_by_due_ms.get(session.due_ms)
         if ids is not None and session.id in ids:
             del ids[session.id]
             if not ids:
-                del self._due[session.due_ms]
+                del self._ids_by_due_ms[session.due_ms]

@@ -44,7 +44,7 @@ _UNKNOWN_ACL = (ACL(0, ANYONE),)
 # ACL number, czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, pzxid.
 _STAT = Struct(">qqqqqiiiqq")
 #: This path ends the list of nodes, and also follows the checksum. The root is stored as "".
-_SEAL = "/"
+_END_MARKER = "/"
 
 
 @dataclass(slots=True)
@@ -147,9 +147,9 @@ def encode_snapshot(state: ServerState) -> bytearray:
         ACLS.write(out, acl)
     nodes[:0] = out  # appending `nodes` to `out` would need twice the memory
     out = nodes
-    PATH.write(out, _SEAL)
+    PATH.write(out, _END_MARKER)
     LONG.write(out, zlib.adler32(out))
-    PATH.write(out, _SEAL)
+    PATH.write(out, _END_MARKER)
     return out
 
 
@@ -186,7 +186,7 @@ def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTre
     tree.count = -1  # the root is not counted
     parent = tree.root
     parent_path = ""
-    while (path := PATH.read(reader)) != _SEAL:
+    while (path := PATH.read(reader)) != _END_MARKER:
         node = DataNode(BUFFER.read(reader))
         (
             acl_number,

@@ -187,9 +187,9 @@ class DataTree:
             return self.count + 1
         if path == "/":
             return self.count
-        return sum(1 for _ in self._below(self._must_find(path)))
+        return sum(1 for _ in self._descendants(self._must_find(path)))
 
-    def _below(self, top: DataNode) -> Iterator[tuple[str, DataNode]]:
+    def _descendants(self, top: DataNode) -> Iterator[tuple[str, DataNode]]:
         """Yield the name and the node of each descendant of `top`."""
         unvisited = [top]
         while unvisited:
@@ -216,7 +216,7 @@ class DataTree:
 
     def data_bytes(self) -> int:
         """Return the total length of all names and data."""
-        return sum(len(name) + len(node.data or b"") for name, node in self._below(self.root))
+        return sum(len(name) + len(node.data or b"") for name, node in self._descendants(self.root))
 
     def _apply_node(
         self, change: NodeChange, transaction: Transaction, events: list[TreeEvent]

@@ -55,9 +55,9 @@ from zkcoord.server.wire import (
 FILE_HEADER = Struct(">4siq")
 _MAGIC = b"ZKLG"
 _VERSION = 2
-_ENTRY = Struct(">qi")  # checksum, length
-_HEADER = Struct(">qiqqi")  # session, batch, zxid, time, type
-_END = b"B"
+_ENTRY_PREFIX = Struct(">qi")  # checksum, length
+_TRANSACTION_HEADER = Struct(">qiqqi")  # session, batch, zxid, time, type
+_END_MARK = b"B"
 # If a file is copied while it grows, the copy can have zeros up to the end of a page, followed by later entries.
 _PAGE_BYTES = 4096
 
@@ -70,8 +70,8 @@ def _write_text(out: bytearray, text: str | None) -> None:
 
 
 def _read_acl(reader: JuteReader) -> tuple[ACL, ...]:
-    if reader.data.startswith(_OPEN_ACL, reader.offset):  # fast path for most nodes
-        reader.advance(len(_OPEN_ACL))
+    if reader.data.startswith(_OPEN_ACL_BYTES, reader.offset):  # fast path for most nodes
+        reader.advance(len(_OPEN_ACL_BYTES))
         return OPEN_ACL
     acl: tuple[ACL, ...] = _ACL.read(reader)
     return acl
@@ -79,7 +79,7 @@ def _read_acl(reader: JuteReader) -> tuple[ACL, ...]:
 
 def _write_acl(out: bytearray, acl: tuple[ACL, ...]) -> None:
     if acl is OPEN_ACL:
-        out += _OPEN_ACL
+        out += _OPEN_ACL_BYTES
         return
     INT.write(out, len(acl))
     for perms, (scheme, name) in acl:
@@ -91,7 +91,7 @@ def _write_acl(out: bytearray, acl: tuple[ACL, ...]) -> None:
 # The encoded form of the ACL that allows everything, which most nodes have.
 _open_acl = bytearray()
 _ACL.write(_open_acl, OPEN_ACL)
-_OPEN_ACL = bytes(_open_acl)
+_OPEN_ACL_BYTES = bytes(_open_acl)
 # How to read and write a path, and an ACL. Snapshots use these too.
 PATH = JuteField(TEXT.read, _write_text)
 ACLS = JuteField(_read_acl, _write_acl)
@@ -130,12 +130,12 @@ def encode_entry(transaction: Transaction, batch: int, is_first: bool) -> bytes:
     change = transaction.change
     if isinstance(change, CheckNode):
         change = Failed(Code.OK)  # a real server cannot load a log with a check outside a multi
-    body = bytearray(_HEADER.size)
+    body = bytearray(_TRANSACTION_HEADER.size)
     type_ = _write_change(body, change)
-    _HEADER.pack_into(
+    _TRANSACTION_HEADER.pack_into(
         body, 0, transaction.session, batch * 2 + is_first, transaction.zxid, transaction.time_ms, type_
     )
-    return _ENTRY.pack(zlib.adler32(body), len(body)) + body + _END
+    return _ENTRY_PREFIX.pack(zlib.adler32(body), len(body)) + body + _END_MARK
 
 
 def _write_change(out: bytearray, change: Change) -> int:
@@ -151,13 +151,13 @@ def _write_change(out: bytearray, change: Change) -> int:
         case EndSession():
             # No list of ephemeral nodes, as up to ZooKeeper 3.5: the tree has them.
             return Op.CLOSE_SESSION
-    type_, values = _values(change)
+    type_, values = _change_values(change)
     for field, value in zip(_FIELDS[type_], values, strict=True):
         field.write(out, value)
     return type_
 
 
-def _values(change: Change) -> tuple[int, tuple[Any, ...]]:
+def _change_values(change: Change) -> tuple[int, tuple[Any, ...]]:
     """Return a change's type, and the values for that type's `_FIELDS`. Not for a multi or the end of a session."""
     match change:
         case CreateNode(path, data, acl, owner, cversion, op):
@@ -252,7 +252,7 @@ class LogReader:
         self.end: int = FILE_HEADER.size
         self.batch: Any = 0
         self._data = data
-        self._zxid = 0
+        self._last_zxid = 0
 
     def transactions(self, after: int = 0) -> Iterator[Transaction]:
         """
@@ -260,14 +260,14 @@ class LogReader:
 
         Raises MalformedError if an intact entry has unknown content.
         """
-        while (body := self._entry(self.end)) is not None:
-            session, batch_field, zxid, time_ms, type_ = _HEADER.unpack_from(body)
+        while (body := self._entry_body(self.end)) is not None:
+            session, batch_field, zxid, time_ms, type_ = _TRANSACTION_HEADER.unpack_from(body)
             if zxid > after:
-                change = _read_change(type_, JuteReader(body, _HEADER.size), session)
+                change = _read_change(type_, JuteReader(body, _TRANSACTION_HEADER.size), session)
                 yield Transaction(zxid, session, time_ms, change)
-            self.end += _ENTRY.size + len(body) + len(_END)
+            self.end += _ENTRY_PREFIX.size + len(body) + len(_END_MARK)
             self.batch = batch_field >> 1
-            self._zxid = zxid
+            self._last_zxid = zxid
 
     def trailing_bytes(self) -> int:
         """Return the number of bytes after ``end``, without reserved space; 0 if the log is intact."""
@@ -284,36 +284,36 @@ class LogReader:
         offset = self.end + 1
         data_end = self.end + self.trailing_bytes()
         while offset < data_end:
-            body = self._entry(offset)
+            body = self._entry_body(offset)
             if body is None:
                 offset += 1
                 continue
-            _, batch_field, zxid, _, _ = _HEADER.unpack_from(body)
+            _, batch_field, zxid, _, _ = _TRANSACTION_HEADER.unpack_from(body)
             batch = batch_field >> 1
             is_first = batch_field & 1
             # The data of an incomplete entry may itself look like an entry, but has other numbers.
-            is_plausible = self._zxid < zxid <= self._zxid + data_end // _ENTRY.size
+            is_plausible = self._last_zxid < zxid <= self._last_zxid + data_end // _ENTRY_PREFIX.size
             # The unreadable bytes belong to the batch of the last intact entry, or to the next batch.
             is_later_batch = batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
             if is_plausible and (not self.file_identity or is_later_batch):
                 return True
-            offset += _ENTRY.size + len(body) + len(_END)
+            offset += _ENTRY_PREFIX.size + len(body) + len(_END_MARK)
         return False
 
     def is_copied_while_written(self) -> bool:
         """Whether zeros follow up to the end of a page, as in a copy that was made while the file grew."""
         page_end = -(-self.end // _PAGE_BYTES) * _PAGE_BYTES
-        return not self._data[self.end : max(page_end, self.end + _ENTRY.size)].strip(b"\0")
+        return not self._data[self.end : max(page_end, self.end + _ENTRY_PREFIX.size)].strip(b"\0")
 
-    def _entry(self, offset: int) -> bytes | None:
+    def _entry_body(self, offset: int) -> bytes | None:
         """Return the encoded transaction of the entry at this offset; None if there is no intact entry."""
         data = self._data
-        if offset + _ENTRY.size > len(data):
+        if offset + _ENTRY_PREFIX.size > len(data):
             return None
-        checksum, length = _ENTRY.unpack_from(data, offset)
-        start = offset + _ENTRY.size
+        checksum, length = _ENTRY_PREFIX.unpack_from(data, offset)
+        start = offset + _ENTRY_PREFIX.size
         end = start + length
-        if length < _HEADER.size or data[end : end + 1] != _END:
+        if length < _TRANSACTION_HEADER.size or data[end : end + 1] != _END_MARK:
             return None
         body = data[start:end]
         return body if zlib.adler32(body) == checksum else None

@@ -49,7 +49,7 @@ class WatchTable:
         # because the monitoring command ``wchs`` counts it.
         self.by_watcher: dict[int, set[str]] = {}
         self._modes: dict[tuple[int, str], WatchMode] = {}  # by watcher and path; one-shot watches are absent
-        self._recursive = 0  # how many watches are recursive
+        self._recursive_count = 0  # how many watches are recursive
         #: The approximate memory of all watches, and of those of each watcher.
         self.bytes: int = 0
         self.bytes_by_watcher: Counter[int] = Counter()
@@ -58,7 +58,7 @@ class WatchTable:
         """Add a watch, or change the mode of an existing watch. The mode None makes it a one-shot watch."""
         watchers = self.by_path.setdefault(path, {})
         if watcher not in watchers:
-            self._charge(watcher, memory.watch_bytes(path))
+            self._add_bytes(watcher, memory.watch_bytes(path))
         watchers[watcher] = None
         self.by_watcher.setdefault(watcher, set()).add(path)
         self._set_mode(watcher, path, mode)
@@ -69,14 +69,14 @@ class WatchTable:
         if paths is None or path not in paths:
             return False
         paths.discard(path)
-        self._forget(path, watcher)
+        self._remove_from_path(path, watcher)
         self._set_mode(watcher, path, None)
         return True
 
     def remove_watcher(self, watcher: int) -> None:
         """Remove all watches of a connection."""
         for path in self.by_watcher.pop(watcher, ()):
-            self._forget(path, watcher)
+            self._remove_from_path(path, watcher)
             self._set_mode(watcher, path, None)
         del self.bytes_by_watcher[watcher]
 
@@ -91,7 +91,7 @@ class WatchTable:
         Recursive watches on the path's ancestors fire too. No recursive watch fires for a changed list of children.
         """
         notified: dict[int, None] = {}
-        for watched_path in _self_and_parents(path) if self._recursive else (path,):
+        for watched_path in _self_and_parents(path) if self._recursive_count else (path,):
             for watcher in list(self.by_path.get(watched_path, ())):
                 mode = self._modes.get((watcher, watched_path))
                 if mode is WatchMode.RECURSIVE:
@@ -101,22 +101,22 @@ class WatchTable:
                     notified[watcher] = None
                     if mode is None:
                         self.by_watcher[watcher].discard(path)
-                        self._forget(path, watcher)
+                        self._remove_from_path(path, watcher)
         return list(notified)
 
     def count(self) -> int:
         """Return the number of watches."""
         return sum(len(paths) for paths in self.by_watcher.values())
 
-    def _forget(self, path: str, watcher: int) -> None:
+    def _remove_from_path(self, path: str, watcher: int) -> None:
         """Remove a watch from `by_path` and from the memory estimate. The caller updates `by_watcher` and the mode."""
         watchers = self.by_path[path]
         del watchers[watcher]
         if not watchers:
             del self.by_path[path]
-        self._charge(watcher, -memory.watch_bytes(path))
+        self._add_bytes(watcher, -memory.watch_bytes(path))
 
-    def _charge(self, watcher: int, size: int) -> None:
+    def _add_bytes(self, watcher: int, size: int) -> None:
         """Add `size`, which may be negative, to the memory estimates of the table and of the watcher."""
         self.bytes += size
         self.bytes_by_watcher[watcher] += size
@@ -127,9 +127,9 @@ class WatchTable:
         if mode is not None:
             self._modes[watcher, path] = mode
         if mode is WatchMode.RECURSIVE:
-            self._recursive += 1
+            self._recursive_count += 1
         if old_mode is WatchMode.RECURSIVE:
-            self._recursive -= 1
+            self._recursive_count -= 1
 
 
 def _self_and_parents(path: str) -> Iterator[str]:

@@ -70,19 +70,19 @@ def _layout(kind: type[Any]) -> Struct | tuple[JuteField, ...]:
     If all items are numbers, return one Struct instead. That is faster, and each reply has such records (headers,
     Stat).
     """
-    fields = tuple([_field(hint) for hint in get_type_hints(kind, include_extras=True).values()])
+    fields = tuple([_field_for_hint(hint) for hint in get_type_hints(kind, include_extras=True).values()])
     if all(field.number for field in fields):
         return Struct(">" + "".join(field.number for field in fields))
     return fields
 
 
-def _field(hint: Any) -> JuteField:
+def _field_for_hint(hint: Any) -> JuteField:
     """Return the field for an item's annotation: a basic type such as `Int`, a tuple of items, or a record class."""
     if get_origin(hint) is Annotated:
         field: JuteField = get_args(hint)[1]
         return field
     if get_origin(hint) is tuple:
-        return vector(_field(get_args(hint)[0]))
+        return vector(_field_for_hint(get_args(hint)[0]))
     return nested(hint)
 
 
@@ -116,7 +116,7 @@ def wrap_int(value: int) -> int:
     return (value + 0x80000000) % 0x100000000 - 0x80000000
 
 
-def _number(code: str) -> JuteField:
+def _number_field(code: str) -> JuteField:
     """Return the field for a number with this `struct` format character."""
     number = Struct(">" + code)
 
@@ -129,9 +129,9 @@ def _number(code: str) -> JuteField:
     return JuteField(read, write, code)
 
 
-INT = _number("i")
-LONG = _number("q")
-BOOL = _number("?")
+INT = _number_field("i")
+LONG = _number_field("q")
+BOOL = _number_field("?")
 
 
 def _read_buffer(reader: JuteReader) -> bytes | None:
@@ -167,11 +167,11 @@ def _write_text(out: bytearray, value: str | None) -> None:
         return
     if not value.isascii():
         # Java encodes UTF-16 surrogates separately, so a character above U+FFFF takes six bytes.
-        value = _ASTRAL.sub(_surrogates, value)
+        value = _ASTRAL.sub(_to_surrogate_pair, value)
     _write_buffer(out, value.encode("utf-8", "surrogatepass"))
 
 
-def _surrogates(match: re.Match[str]) -> str:
+def _to_surrogate_pair(match: re.Match[str]) -> str:
     """Return the two UTF-16 surrogates for the matched character, which is above U+FFFF."""
     offset = ord(match[0]) - 0x10000
     return chr(0xD800 + (offset >> 10)) + chr(0xDC00 + (offset & 0x3FF))

@@ -111,7 +111,7 @@ def exclusion(events: Iterable[Event]) -> list[Violation]:
 def one_holder(events: Iterable[Event]) -> list[Violation]:
     """Return the events in which a client still sees itself holding after another client has."""
     violations = []
-    for path, held_events in _by_path(_looks(events)).items():
+    for path, held_events in _by_path(_held_events(events)).items():
         # For each earlier holder (client and token), the event in which another holder was seen after it.
         overtaken: dict[tuple[str, int | None], Event] = {}
         previous: Event | None = None
@@ -131,7 +131,7 @@ def one_holder(events: Iterable[Event]) -> list[Violation]:
 def token_order(events: Iterable[Event]) -> list[Violation]:
     """Return grants whose token is not larger than all earlier ones. Re-entries may repeat their client's token."""
     violations = []
-    for path, granted in _by_path(event for event in _looks(events) if event.kind is Kind.OK).items():
+    for path, granted in _by_path(event for event in _held_events(events) if event.kind is Kind.OK).items():
         highest: Event | None = None
         for grant in granted:
             if grant.token is None:
@@ -194,7 +194,7 @@ def _sorted(events: Iterable[Event]) -> Sequence[Event]:
     return sorted(events, key=lambda event: event.at)
 
 
-def _looks(events: Iterable[Event]) -> list[Event]:
+def _held_events(events: Iterable[Event]) -> list[Event]:
     """Return the events at which a client surely held a lock, in order; the return of an acquire is one."""
     return [
         event

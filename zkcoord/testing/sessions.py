@@ -8,11 +8,11 @@ from zkcoord._stores.zookeeper.kazoo.client import address_of
 from zkcoord.coordinator import Coordinator
 from zkcoord.errors import ConfigError
 
-_CONNECT_S = 15.0
+_CONNECT_TIMEOUT_S = 15.0
 
 #: The first attempt closes the session, and the next confirms that. More are needed if the session's own client
 #: reconnects in between.
-_TRIES = 10
+_MAX_ATTEMPTS = 10
 
 #: The options that the second client copies from the client whose session it closes.
 _TLS_OPTIONS = "use_ssl ca certfile keyfile keyfile_password verify_certs check_hostname".split()
@@ -53,12 +53,12 @@ def end(identity: tuple[int, bytes], hosts: str, **tls: Any) -> None:
     Raises:
         ConfigError: the session still existed in the last attempt.
     """
-    for _ in range(_TRIES):
-        second_client = KazooClient(hosts=hosts, client_id=identity, timeout=_CONNECT_S, **tls)
+    for _ in range(_MAX_ATTEMPTS):
+        second_client = KazooClient(hosts=hosts, client_id=identity, timeout=_CONNECT_TIMEOUT_S, **tls)
         try:
-            if not second_client.start_async().wait(_CONNECT_S):
+            if not second_client.start_async().wait(_CONNECT_TIMEOUT_S):
                 raise second_client.handler.timeout_exception(
-                    f"no server at {hosts} within {_CONNECT_S:.0f} s"
+                    f"no server at {hosts} within {_CONNECT_TIMEOUT_S:.0f} s"
                 )
             second_identity = second_client.client_id  # stays set if the connection breaks
         finally:

@@ -1,6 +1,6 @@
 """The demo's properties are found to hold, and found to be broken."""
 
-from zkcoord.cli.commands.demo import KilledHolder, OrderNumber, do_tokens_grow, judge
+from zkcoord.cli.commands.demo import KilledHolder, OrderNumber, check_orders, do_tokens_grow
 
 KILL = KilledHolder(pid=1, token=102, moved_on_s=4.2)
 
@@ -14,7 +14,7 @@ def good(count=5):
 
 
 def test_good_run_has_no_failures():
-    findings = judge(good()[::-1], 5, with_lock=True, kill=KILL, wants_kill=True)
+    findings = check_orders(good()[::-1], 5, with_lock=True, kill=KILL, wants_kill=True)
 
     assert () == findings.failures
     assert (5, 0, 0, True) == (findings.issued, findings.duplicates, findings.gaps, findings.tokens_grow)
@@ -22,47 +22,49 @@ def test_good_run_has_no_failures():
 
 
 def test_duplicates_under_the_lock_fail():
-    findings = judge([*good(4), order(4, 105)], 5, with_lock=True, kill=None, wants_kill=False)
+    findings = check_orders([*good(4), order(4, 105)], 5, with_lock=True, kill=None, wants_kill=False)
 
     assert 1 == findings.duplicates
     assert "1 duplicates under the lock" in findings.failures
 
 
 def test_missing_orders_fail():
-    assert judge(good(4), 5, with_lock=True, kill=None, wants_kill=False).failures
+    assert check_orders(good(4), 5, with_lock=True, kill=None, wants_kill=False).failures
 
 
 def test_only_a_killed_holder_may_leave_one_gap():
     orders = [order(1, 101), order(3, 103)]
 
-    assert () == judge(orders, 2, with_lock=True, kill=KILL, wants_kill=True).failures
-    assert judge(orders, 2, with_lock=True, kill=None, wants_kill=False).failures
-    assert judge([order(1, 101), order(4, 104)], 2, with_lock=True, kill=KILL, wants_kill=True).failures
+    assert () == check_orders(orders, 2, with_lock=True, kill=KILL, wants_kill=True).failures
+    assert check_orders(orders, 2, with_lock=True, kill=None, wants_kill=False).failures
+    assert check_orders(
+        [order(1, 101), order(4, 104)], 2, with_lock=True, kill=KILL, wants_kill=True
+    ).failures
 
 
 def test_tokens_that_do_not_grow_fail():
     orders = [order(1, 102), order(2, 101)]
 
-    assert judge(orders, 2, with_lock=True, kill=None, wants_kill=False).failures
+    assert check_orders(orders, 2, with_lock=True, kill=None, wants_kill=False).failures
 
 
 def test_kill_that_did_not_happen_or_did_not_move_on_fails():
     stuck = KilledHolder(pid=1, token=102, moved_on_s=None)
 
-    assert judge(good(), 5, with_lock=True, kill=None, wants_kill=True).failures
-    assert judge(good(), 5, with_lock=True, kill=stuck, wants_kill=True).failures
+    assert check_orders(good(), 5, with_lock=True, kill=None, wants_kill=True).failures
+    assert check_orders(good(), 5, with_lock=True, kill=stuck, wants_kill=True).failures
 
 
 def test_without_a_lock_duplicates_are_what_is_wanted():
-    twice = judge([order(1), order(1)], 2, with_lock=False, kill=None, wants_kill=False)
-    once = judge([order(1), order(2)], 2, with_lock=False, kill=None, wants_kill=False)
+    twice = check_orders([order(1), order(1)], 2, with_lock=False, kill=None, wants_kill=False)
+    once = check_orders([order(1), order(2)], 2, with_lock=False, kill=None, wants_kill=False)
 
     assert ((), None) == (twice.failures, twice.tokens_grow)
     assert once.failures
 
 
 def test_duplicates_and_gaps_are_counted():
-    findings = judge(
+    findings = check_orders(
         [order(value) for value in (1, 1, 2, 2, 6)], 5, with_lock=False, kill=None, wants_kill=False
     )
 
@@ -70,7 +72,7 @@ def test_duplicates_and_gaps_are_counted():
 
 
 def test_empty_run_fails():
-    assert judge([], 5, with_lock=True, kill=None, wants_kill=False).failures
+    assert check_orders([], 5, with_lock=True, kill=None, wants_kill=False).failures
 
 
 def test_tokens_grow_with_the_values_of_the_counter():

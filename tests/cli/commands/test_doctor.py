@@ -195,7 +195,7 @@ def test_unused_paths_that_pile_up_are_found(zkcoord, zk, root, suffix, monkeypa
     leave_directories(zk, [order + suffix for order in orders])
 
     code, out, _err = zkcoord("doctor", root, "--json")
-    monkeypatch.setattr("zkcoord.cli.commands.doctor_unused._REMOVED_A_MINUTE", 1_100)
+    monkeypatch.setattr("zkcoord.cli.commands.doctor_unused._MAX_REMOVED_PER_MINUTE", 1_100)
     above_the_limit = by_check(zkcoord("doctor", root, "--json")[1])["unused paths"]
 
     found = by_check(out)["unused paths"]

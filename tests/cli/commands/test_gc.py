@@ -20,7 +20,7 @@ from tests.support.faults.sessions import Background
 from tests.support.samples.members import add_member, tree
 from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._runtime.deadline import Deadline
-from zkcoord.cli.commands.gc import GarbageCandidate, delete_parents
+from zkcoord.cli.commands.gc import GarbageCandidate, delete_candidates
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import WorkQueue
 
@@ -143,7 +143,7 @@ def test_parent_that_is_used_again_is_kept(zk, root):
     zk.set(f"{root}/b", b"x")
     zk.delete(f"{root}/c")
 
-    outcomes = [outcome for _, outcome in delete_parents(zk, parents, Deadline(30.0))]
+    outcomes = [outcome for _, outcome in delete_candidates(zk, parents, Deadline(30.0))]
 
     assert ["in use again", "changed", "gone already", "deleted"] == outcomes
     zk.delete(f"{root}/b")

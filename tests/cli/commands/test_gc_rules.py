@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from zkcoord.cli.commands.gc import GarbageCandidate, GarbageSelector, sweep_view
+from zkcoord.cli.commands.gc import GarbageCandidate, GarbageSelector, candidates_view
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_800_000_000_000
@@ -28,10 +28,10 @@ class Stat:
 def swept(*stats, seen=(), older_than_s=3600.0, now_ms=NOW_MS):
     sweep = GarbageSelector(now_ms, older_than_s)
     for stat in seen:
-        sweep.see(stat)
+        sweep.record_times(stat)
     for number, stat in enumerate(stats):
         sweep.consider(f"/locks/{number}", stat)
-    return [parent.path for parent in sweep.deserted()], dict(sweep.kept)
+    return [parent.path for parent in sweep.select_deletable()], dict(sweep.kept)
 
 
 def test_an_old_empty_directory_that_had_children_is_deserted():
@@ -81,7 +81,7 @@ def test_time_is_that_of_the_servers_as_far_as_it_was_seen():
 def test_outcomes_are_shown():
     parent = GarbageCandidate("/locks/\x1b", 0, 1, NOW_MS - 2 * HOUR_MS)
 
-    view = sweep_view([(parent, "deleted")], "/locks", datetime.fromtimestamp(NOW_MS / 1000, UTC))
+    view = candidates_view([(parent, "deleted")], "/locks", datetime.fromtimestamp(NOW_MS / 1000, UTC))
     (entry,) = view.rows
 
     assert ["deleted", "/locks/\\x1b", "2h00m"] == view.plain_fields(entry)[:3]

@@ -11,7 +11,7 @@ from tests.support.samples.members import tree
 from zkcoord.cli.common import exit_codes
 from zkcoord.recipes import RunOnce, once
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, slot_at
+from zkcoord.recipes._jobs.slots import MAX_HISTORY_LENGTH, slot_at
 
 pytestmark = pytest.mark.servers("embedded")
 
@@ -67,7 +67,7 @@ def test_many_jobs_are_read_in_batches(zkcoord, coordinator, zk, root, proxy):
     job = Job(f"{root}/one", coordinator)
     job.ensure_record()
     with job.lock().acquire() as grant:
-        for number in range(LONGEST_HISTORY):
+        for number in range(MAX_HISTORY_LENGTH):
             turn = job.begin_attempt(grant, slot_at(str(number), datetime.now(UTC)))
             job.record_finish(grant, turn)
     data = zk.get(job.path)[0]

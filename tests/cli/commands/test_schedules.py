@@ -284,9 +284,9 @@ def test_forget_deletes_only_an_idle_job(zkcoord, coordinator, zk, path):
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [SlotState.DONE, SlotState.FAILED, SlotState.DIED, SlotState.ASKED])
 def test_a_job_of_each_minute_stays_small_however_it_ends(coordinator, zk, path, monkeypatch, end):
-    monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT", 0)
-    monkeypatch.setattr("zkcoord.recipes._jobs.slots._KEPT_S", 0)
-    monkeypatch.setattr("zkcoord.recipes._jobs.jobs._CROWDED", 5)
+    monkeypatch.setattr("zkcoord.recipes._jobs.slots._RETENTION_PERIODS", 0)
+    monkeypatch.setattr("zkcoord.recipes._jobs.slots._MIN_RETENTION_S", 0)
+    monkeypatch.setattr("zkcoord.recipes._jobs.jobs._MAX_SLOTS_OF_STUCK_JOB", 5)
     RunOnce(path, client=coordinator).run(repr, slot="kept")
     job = Job(path, coordinator)
     with job.lock() as grant:

@@ -8,14 +8,14 @@ import pytest
 
 from zkcoord._lock.members import Member
 from zkcoord.cli.commands.elections import election, elections_view, is_election, term_since
-from zkcoord.cli.commands.sessions import gather, sessions_view
+from zkcoord.cli.commands.sessions import collect_sessions, sessions_view
 from zkcoord.cli.commands.tree import TreeNode, tree_view
 from zkcoord.cli.common import views
 from zkcoord.cli.common.liveness import (
     ClientConnection,
     ClientConnections,
-    _newest,
-    _timed,
+    _newest_by_session,
+    _with_silences,
     ensemble_size,
     parse_cons,
 )
@@ -45,7 +45,7 @@ def test_tree_indents_and_cuts_long_queues():
     nodes = [
         TreeNode("/a", 0, False, 0, b"", 1),
         TreeNode("/a/b", 1, False, 0, b"", 5, (HOLDER, WAITER), 5, ("curator exclusive",)),
-        TreeNode("/a/c", 1, False, 30, b'{"v":1,"recipe":"counter"}', 3, is_end=True),
+        TreeNode("/a/c", 1, False, 30, b'{"v":1,"recipe":"counter"}', 3, is_at_max_depth=True),
         TreeNode("/a/\x1b[2J", 1, True),
     ]
 
@@ -95,7 +95,7 @@ def test_sessions_hold_wait_and_are_connected():
         {one.session: ("zk1:2181", replace(one, silent_s=7.0)) for one in parse_cons(CONS)}, (), True
     )
 
-    found = gather([WAITER, HOLDER, replace(HOLDER, path="/b", token=1, holds=False)], connections)
+    found = collect_sessions([WAITER, HOLDER, replace(HOLDER, path="/b", token=1, holds=False)], connections)
 
     assert [7, 8, -1] == [session.number for session in found]
     assert [True, False, True] == [session.client.is_connected for session in found]
@@ -119,14 +119,14 @@ def test_sessions_hold_wait_and_are_connected():
     ) == first
     assert ("no", "?") == (
         second[6],
-        rows(sessions_view(gather([WAITER], ClientConnections()), "/", NOW))[0][6],
+        rows(sessions_view(collect_sessions([WAITER], ClientConnections()), "/", NOW))[0][6],
     )
     assert ("0xffffffffffffffff", "-", "-", "-", "-", "-", "[0:0:0:0:0:0:0:1]:46836") == third[:7]
     assert "2026-12-01T" in objects(sessions_view(found, "/", NOW))[0]["connected_since"]
 
 
 def test_persistent_members_have_no_session():
-    found = gather([replace(HOLDER, session=0)], ClientConnections(is_complete=True))
+    found = collect_sessions([replace(HOLDER, session=0)], ClientConnections(is_complete=True))
 
     assert [(0, None)] == [(session.number, session.client.is_connected) for session in found]
     assert ("none", "-") == rows(sessions_view(found, "/", NOW))[0][::10]
@@ -140,7 +140,9 @@ def test_client_that_has_just_connected_again_is_not_frozen():
         ClientConnection(at, "", 10.0, None, heard) for at, heard in ((1, 90_000), (7, 0), (8, 82_000))
     )
 
-    found = ClientConnections(_newest(("zk1:2181", one) for one in _timed([own, mute, silent], 1)))
+    found = ClientConnections(
+        _newest_by_session(("zk1:2181", one) for one in _with_silences([own, mute, silent], 1))
+    )
 
     assert ["unknown", "frozen"] == [found.client_state(session).state for session in (7, 8)]
 
@@ -151,7 +153,7 @@ def test_connection_that_a_client_has_left_does_not_count(silent_s):
     left, new = (ClientConnection(7, "", 10.0, None, None, silence) for silence in (8.0, silent_s))
 
     for told in ([("zk1:2181", left), ("zk2:2181", new)], [("zk2:2181", new), ("zk1:2181", left)]):
-        assert {7: ("zk2:2181", new)} == _newest(told)
+        assert {7: ("zk2:2181", new)} == _newest_by_session(told)
 
 
 def test_client_that_came_after_the_question_is_not_cut_off():

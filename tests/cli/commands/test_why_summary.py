@@ -8,7 +8,7 @@ import pytest
 from tests.support.samples.members import HOLDER, NOW
 from zkcoord._lock.members import Client, LeaseClient
 from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge
-from zkcoord.cli.commands.break_revoke import described
+from zkcoord.cli.commands.break_revoke import describe_holder
 from zkcoord.cli.commands.why_chain import WaitLink
 from zkcoord.cli.commands.why_summary import summarize_chain, summarize_cycles, summarize_transaction
 
@@ -118,7 +118,7 @@ def test_waiting_does_not_count_as_holding(changes, age):
         f"has held /a for {age};"
         in summarize_chain([one], NOW, has_waiters=True, is_complete=True).sentences[1]
     )
-    assert f"has held /a for {age} " in described(one.holder, NOW)
+    assert f"has held /a for {age} " in describe_holder(one.holder, NOW)
     assert f" for {age}, " in one.text(NOW)
 
 

@@ -108,11 +108,11 @@ def test_admin_server_tells_where_cons_is_refused(monkeypatch: pytest.MonkeyPatc
         thread.start()
         assert [
             ClientConnection(-7, "127.0.0.1:51714", 10.0, 1797533864375, 13515448)
-        ] == liveness._ask_admin("127.0.0.1")
+        ] == liveness._list_from_admin_server("127.0.0.1")
         told["connections"] = [{}]
-        assert liveness._ask_admin("127.0.0.1") is None
+        assert liveness._list_from_admin_server("127.0.0.1") is None
         thread.join(30)
-    assert liveness._ask_admin("127.0.0.1") is None
+    assert liveness._list_from_admin_server("127.0.0.1") is None
 
 
 OWN, OTHER = ClientConnection(1, "", 10.0, 0, 9_000), ClientConnection(7, "", 10.0, 0, 8_000)
@@ -149,9 +149,9 @@ def test_clients_are_only_all_there_if_the_right_server_tells_of_both_its_ports(
     monkeypatch.setattr(
         liveness, "send_four_letter_word", lambda *asked: {b"cons": lines, b"conf": conf}[asked[-1]]
     )
-    monkeypatch.setattr(liveness, "_ask_admin", lambda host: list(admin) or None)
+    monkeypatch.setattr(liveness, "_list_from_admin_server", lambda host: list(admin) or None)
 
-    told, is_all = liveness._ask_connections(CliSettings(), "zk1", 2181, OWN.session)
+    told, is_all = liveness._list_server_connections(CliSettings(), "zk1", 2181, OWN.session)
 
     assert expected == ([one.session for one in told], is_all)
 

@@ -148,7 +148,7 @@ HOSTILE = {
 @pytest.mark.parametrize("command", ["locks", "holders", "why", "deadlocks", "doctor", "revoke"])
 def test_hostile_data_breaks_no_output(zkcoord, zk, root, data, command, monkeypatch):
     monkeypatch.setattr(
-        "zkcoord.cli.commands.why._SOON_S", PATIENCE_S
+        "zkcoord.cli.commands.why._PREVIEW_AFTER_S", PATIENCE_S
     )  # a slow machine is told of the holder early
     for marker in MARKERS:
         for _ in range(2):

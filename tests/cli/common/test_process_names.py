@@ -12,7 +12,7 @@ from zkcoord._lock.members import Client, LeaseClient, LockView
 from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge
 from zkcoord.cli.commands.break_revoke import outcomes_view
 from zkcoord.cli.commands.elections import ElectionInfo, elections_view
-from zkcoord.cli.commands.history import entry_of, history_view
+from zkcoord.cli.commands.history import event_row, history_view
 from zkcoord.cli.commands.sessions import SessionInfo, sessions_view
 from zkcoord.cli.commands.tree import TreeNode, tree_view
 from zkcoord.cli.commands.why import deadlocks_view, why_view
@@ -31,7 +31,7 @@ def locks(members, dialect="curator"):
 
 def events(members):
     return [
-        entry_of(one.path, {"at": "2026-11-30", "what": "asked back", "holder": who, "reason": "it hangs"})
+        event_row(one.path, {"at": "2026-11-30", "what": "asked back", "holder": who, "reason": "it hangs"})
         for one in members
         for who in [{"host": one.host, "pid": one.pid, "label": one.label}]
     ]
@@ -126,7 +126,7 @@ def test_history_names_the_process_that_took_a_lock_back(table, width, operator)
     holder, by = ({"host": host, "pid": 12345, "user": "root"} for host in (PODS[0], operator))
     event = {"at": "2026-11-30", "what": "broken", "holder": holder, "by": by, "reason": "it hangs"}
 
-    events = [entry_of("/locks/orders", one) for one in (event, event | {"what": "lost", "by": holder})]
+    events = [event_row("/locks/orders", one) for one in (event, event | {"what": "lost", "by": holder})]
 
     _, row, lost = table(history_view(events, "/"), width)
 
@@ -141,7 +141,7 @@ def test_history_names_the_process_that_took_a_lock_back(table, width, operator)
 )
 def test_history_tells_a_successor_from_the_holder(table, pid, changes, cell):
     holder = {"host": "web", "pid": pid, "label": "load"}
-    event = entry_of("/a", {"what": "lost", "holder": holder, "taken_over_by": holder | changes})
+    event = event_row("/a", {"what": "lost", "holder": holder, "taken_over_by": holder | changes})
 
     headings, row = table(history_view([event], "/"), 80, "wide")
 
@@ -151,7 +151,7 @@ def test_history_tells_a_successor_from_the_holder(table, pid, changes, cell):
 def test_restarted_container_with_the_same_pid_is_a_successor():
     holder = {"host": "web", "pid": 1, "label": "load"}
 
-    event = entry_of("/a", {"what": "died", "holder": holder, "taken_over_by": holder})
+    event = event_row("/a", {"what": "died", "holder": holder, "taken_over_by": holder})
 
     assert "load on web:1" == event.data["taken_over_by"]
 
@@ -174,7 +174,7 @@ def test_one_long_path_does_not_hide_the_ages(table, listing, length):
 
 
 def test_later_rows_keep_what_tells_them_from_earlier_ones(table, monkeypatch):
-    monkeypatch.setattr(render, "_CHUNK", 1)
+    monkeypatch.setattr(render, "_CHUNK_ROWS", 1)
     hosts = [f"db.{region}.{'x' * 40}.example.com" for region in ("eu", "us")]
     held = [replace(POD, host=hosts[0]), replace(POD, host=hosts[1], client=Client(False))]
 

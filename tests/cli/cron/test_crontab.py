@@ -8,7 +8,7 @@ import pytest
 
 from zkcoord.cli.app import run
 from zkcoord.cli.common.options import CliSettings
-from zkcoord.cli.cron.crontab import MAX_FILE_BYTES, MAX_LINE_LENGTH, MOST_COMMANDS, read_crontab
+from zkcoord.cli.cron.crontab import MAX_COMMANDS, MAX_FILE_BYTES, MAX_LINE_LENGTH, read_crontab
 from zkcoord.cli.cron.run_arguments import comment_parser, run_arguments_for
 from zkcoord.recipes._jobs.timetable import Timetable
 
@@ -137,7 +137,7 @@ NAMED = "# job: /a\n"
         ("# job: /a -q\n@daily true\n# job: /a --wait 0\n@hourly true", 4, "give them once"),
         (NAMED + "0 1 * * * one\n" + NAMED + "0 1 13 * 5 other", 4, "a name of its own"),
         ((NAMED + "@daily true\n") * 51, 102, "1 to 50"),
-        ("@daily true\n" * (MOST_COMMANDS + 1), MOST_COMMANDS + 1, "split the file"),
+        ("@daily true\n" * (MAX_COMMANDS + 1), MAX_COMMANDS + 1, "split the file"),
     ],
     ids=lambda value: repr(value)[:40],
 )

@@ -11,11 +11,11 @@ from zkcoord.cli.exporter import command, metrics
 
 def test_paths_share_no_series():
     paths = ["/a\xa0b", "/a\\xa0b", "/a\\\xa0b", "/a\\\\xa0b"]
-    assert len(paths) == len(set(map(metrics._path, paths)))
+    assert len(paths) == len(set(map(metrics._path_label, paths)))
 
 
 def test_silent_connection_is_dropped_without_a_traceback(monkeypatch, capsys):
-    monkeypatch.setattr(command, "_SILENT_S", 0.05)
+    monkeypatch.setattr(command, "_IDLE_TIMEOUT_S", 0.05)
     server, thread = start_http_server(0, "127.0.0.1", CollectorRegistry())
     command._drop_silent_connections(server)
     try:

@@ -70,6 +70,6 @@ def test_threads_are_listed_only_while_all_processes_ignore_a_signal(
             assert opened.call_count < 20
 
         monkeypatch.setattr(os.path, "exists", lambda _: False)  # as a kernel that lists no children
-        monkeypatch.setattr(processes, "_below", lambda _: iter(()))
+        monkeypatch.setattr(processes, "_walk_descendants", lambda _: iter(()))
         assert (numbers if is_ignored else set()) == processes.ignored_by_all(numbers, pid, top.pid, None)
         monkeypatch.undo()

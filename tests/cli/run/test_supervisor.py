@@ -31,12 +31,12 @@ def test_group_that_is_gone_gets_no_more_signals_while_strays_live(monkeypatch):
         one._pid, one._status, one._is_ended_by_us, one._kill_at = 4711, 9, True, 0.0
         one._has_children = True
 
-        one._enforce(clock.now())
-        one._enforce(clock.now())
-        one._enforce(clock.now())
+        one._enforce_deadline(clock.now())
+        one._enforce_deadline(clock.now())
+        one._enforce_deadline(clock.now())
         left.clear()
         one._has_children = False
-        one._enforce(clock.now())
+        one._enforce_deadline(clock.now())
 
         assert [4711] == signals
         assert b'"ended"' in ours.recv(1_000)

@@ -19,13 +19,13 @@ def test_refreshes_keep_their_interval_and_take_at_most_a_fifth_of_a_core(
     def refresh():
         starts.append(virtual.now - began)
         time.sleep(cpu_s)
-        live._seen = SimpleNamespace(took_s=cpu_s)
+        live._screen_data = SimpleNamespace(took_s=cpu_s)
         if len(starts) == len(expected):
-            live._over.set()
+            live._closed.set()
 
     monkeypatch.setattr(live, "_refresh", refresh)
     monkeypatch.setattr(command, "time", SimpleNamespace(thread_time=lambda: len(starts) * cpu_s))
 
-    live._read()
+    live._refresh_until_closed()
 
     assert pytest.approx(expected, abs=0.001) == starts  # the first refresh needs no rest

@@ -12,7 +12,7 @@ from rich.console import Console
 from zkcoord._lock.members import Member
 from zkcoord._stores.zookeeper.monitoring.deadlocks import WaitGraph
 from zkcoord._stores.zookeeper.monitoring.table import LockRow
-from zkcoord.cli.commands.history import entry_of
+from zkcoord.cli.commands.history import event_row
 from zkcoord.cli.common.liveness import ClientConnection, ClientConnections
 from zkcoord.cli.top.keys import HELP, Controls, Page, PendingAction, ordered
 from zkcoord.cli.top.screen import ScreenData, ScreenLine, compose
@@ -211,7 +211,7 @@ def test_lock_that_lingered_when_it_was_read_is_not_said_to_be_unused():
 
 
 def test_history_is_searched_and_help_names_every_key():
-    events = (entry_of("/a", {"at": "2026-12-01", "what": "broken", "reason": "hangs", "token": 1}),)
+    events = (event_row("/a", {"at": "2026-12-01", "what": "broken", "reason": "hangs", "token": 1}),)
 
     assert "broken" in console("h", events=events)[1][3]
     assert "none" in console("h", "/", "x", events=events)[1][1]
@@ -310,7 +310,7 @@ def test_question_about_a_holder_that_has_gone_says_so():
 @pytest.mark.parametrize(("width", "height"), [(1, 1), (20, 4), (80, 24), (119, 5), (200, 50)])
 def test_screen_fits_any_terminal(width, height):
     rows = [lock(f"/locks/{number}/büro/{'長' * 300}", 60 - number) for number in range(60)]
-    events = (entry_of(rows[0].path, {"at": "2026-11-30", "what": "broken", "reason": "長" * 99}),) * 60
+    events = (event_row(rows[0].path, {"at": "2026-11-30", "what": "broken", "reason": "長" * 99}),) * 60
     for pressed in ([], ["x"], ["x", "y"], ["enter"], ["enter", "x"], ["h"], ["?"]):
         controls = Controls(pages=[Page("locks", "/locks")])
         for key in ["", *pressed]:

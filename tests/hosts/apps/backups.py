@@ -24,7 +24,7 @@ from tests.support.servers.transports import pem_file
 from tests.support.servers.zookeeper import THRIFTY, ZooKeeperServer, free_port
 from tests.support.subprocesses.programs import ROOT
 from tests.support.waiting import wait_until
-from zkcoord.recipes._jobs.timer import LOOK_S
+from zkcoord.recipes._jobs.timer import MAX_SLEEP_S
 
 #: A job that is safe to repeat, so it keeps the default of three attempts.
 EXPORT = """\
@@ -60,7 +60,7 @@ class Clock:
         """Step to a second before the next such time, and return the slot of that time."""
         # A timer that slept through two steps would rightly warn that it has left out a run.
         time.sleep(max(0, self._noticed_at - time.monotonic()))
-        self._noticed_at = time.monotonic() + LOOK_S + 1
+        self._noticed_at = time.monotonic() + MAX_SLEEP_S + 1
         now = self.now()
         due = now.replace(hour=hour, minute=minute, second=0, microsecond=0)
         due += timedelta(days=due <= now)

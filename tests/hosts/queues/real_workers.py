@@ -93,7 +93,10 @@ def test_each_signal_reaches_the_queue_after_one_attempt(python_for, queue, tmp_
                 assert expected == found()
 
 
-@pytest.mark.parametrize("name", sorted(task_queues._RETURNED | task_queues._FAILED | task_queues._NO_RESULT))
+@pytest.mark.parametrize(
+    "name",
+    sorted(task_queues._RETURNED_SIGNALS | task_queues._FAILURE_SIGNALS | task_queues._NO_RESULT_SIGNALS),
+)
 def test_each_class_still_has_its_name(python_for, name):
     package, kind = name.split(".")
     modules = {"arq": "worker", "dramatiq": "errors", "rq": "job" if kind == "Retry" else "timeouts"}

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only epoll sile
 
 def listen(modify):
     reader = SimpleNamespace(_is_silenced=True, _reading=threading.Lock(), is_starved=False, _fd=0)
-    reader._listening = SimpleNamespace(modify=modify)
+    reader._active_epoll = SimpleNamespace(modify=modify)
     OwnedSession._listen(reader)
 
 

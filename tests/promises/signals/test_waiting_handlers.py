@@ -49,7 +49,7 @@ def test_other_threads_go_on_wherever_a_handler_waits(client, door, reconnects, 
 
     def is_missed():
         """`_read` is only reached if a reply comes within milliseconds, which a busy machine makes rare."""
-        return not {"_add", "_flush", "_read_for", *(() if transport else ["_read"])} <= {
+        return not {"_append_requests", "_flush", "_read_for", *(() if transport else ["_read"])} <= {
             name for name, _ in tokens
         }
 

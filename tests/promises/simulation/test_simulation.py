@@ -124,7 +124,7 @@ def test_no_schedule_breaks_a_promise_if_each_queue_counts_as_long(monkeypatch: 
     monkeypatch.setattr(acquire, "MAX_JOINING_THREADS", AlwaysCrowded(acquire.MAX_JOINING_THREADS))
     monkeypatch.setattr(join_limit, "LONG_QUEUE", -1)
     monkeypatch.setattr(join_limit.LocalContenders, "is_queue_long", True)
-    monkeypatch.setattr(queue_caches, "_NAMES_FOR_A_WATCH", 0)
+    monkeypatch.setattr(queue_caches, "_NAMES_PER_WATCH", 0)
 
     for plan in map(plan_of, range(SEED, SEED + COUNT // 2)):
         if plan.kind in ("semaphore", "read/write") and fault_of(plan):

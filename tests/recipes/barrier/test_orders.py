@@ -19,7 +19,7 @@ from tests.support.waiting import ANSWER_S, PATIENCE_S, in_thread, wait_until
 from zkcoord import ConfigError, Coordinator
 from zkcoord.recipes import AsyncDoubleBarrier, BarrierBrokenError, DoubleBarrier, WaitTimeoutError
 from zkcoord.recipes._double_barrier.record_protocol import RecordProtocolMember
-from zkcoord.recipes._double_barrier.rounds import REMEMBERED
+from zkcoord.recipes._double_barrier.rounds import MAX_PAST_ROUNDS
 from zkcoord.server import EmbeddedServer
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,7 @@ NEVER_S = 20 * PATIENCE_S
 class EarlierRelease(DoubleBarrier):
     """Uses the roll call at any count, as the releases up to 1.1.0 do."""
 
-    def _in_protocol(self):
+    def _protocol_member(self):
         return RecordProtocolMember(self._record, self.count, self._node, self._client)
 
 
@@ -189,7 +189,7 @@ def test_a_waiter_whose_round_is_forgotten_joins_a_new_one(here, far, zk):
     calls = waiting("enter", far.members(1), zk)
     far.cut()
     assert {BarrierBrokenError} == errors(start("leave", entered(here.members(2)), timeout=0.01))
-    for _ in range(REMEMBERED):
+    for _ in range(MAX_PAST_ROUNDS):
         finish(start("leave", entered(here.members(3))))
 
     far.proxy.restore()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkcoord.recipes._double_barrier.rounds import REMEMBERED, BarrierState
+from zkcoord.recipes._double_barrier.rounds import MAX_PAST_ROUNDS, BarrierState
 
 
 def test_the_last_one_to_come_begins_and_the_last_one_to_leave_ends():
@@ -65,7 +65,7 @@ def test_who_looks_only_when_its_round_is_broken_learns_of_it():
 
 def test_outcomes_are_kept_for_a_while_and_a_forgotten_one_is_no_success():
     state = BarrierState(1)
-    for number in range(1, REMEMBERED + 2):
+    for number in range(1, MAX_PAST_ROUNDS + 2):
         state = state.after_enter("a", {"a"}).after_leave("a", {"a"})
         assert () == state.outcome(number, "a").missing
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.servers("embedded")
 @pytest.fixture
 def client(make_coordinator, proxy, monkeypatch):
     for module in ("counter", "counter_async"):
-        monkeypatch.setattr(f"zkcoord.recipes.{module}.TURN_S", PATIENCE_S)
+        monkeypatch.setattr(f"zkcoord.recipes.{module}.QUEUE_HEAD_TIMEOUT_S", PATIENCE_S)
     return make_coordinator(proxy.hosts, session_timeout=30)
 
 
@@ -56,7 +56,7 @@ def test_an_add_takes_at_most_one_write(client, proxy, path, form, kind):
     assert [*range(1, 33)] == sorted(sums)
     assert proxy.requests[Op.SET_DATA] <= 32
     gc.collect()  # the first `set` has caught an error, whose traceback is part of a cycle
-    assert not [key for key in line._lines if path in key]
+    assert not [key for key in line._queues if path in key]
 
 
 @pytest.mark.parametrize(("fault", "writes"), [("drop_reply", 1), ("cut_before", 3)])
@@ -105,7 +105,7 @@ def test_the_others_finish_if_the_writing_task_is_cancelled(count, client, proxy
 
 
 def test_calls_that_take_over_from_a_slow_one_count_once(count, proxy, monkeypatch):
-    monkeypatch.setattr(counter, "TURN_S", 0.005)
+    monkeypatch.setattr(counter, "QUEUE_HEAD_TIMEOUT_S", 0.005)
     proxy.delay(to_client=0.003)
     threads = [in_thread(lambda: [count.add(timeout=PATIENCE_S) for _ in range(8)]) for _ in range(8)]
 

@@ -16,7 +16,7 @@ from tests.support.virtual_time.faulty_store import FaultyStore
 from tests.support.virtual_time.timer_hosts import Fleet
 from tests.support.virtual_time.virtual import VirtualTime
 from tests.support.virtual_time.virtual_hosts import prepare
-from zkcoord.recipes._jobs.disputes import LONGEST_BEAT_S, MISSED_BEATS
+from zkcoord.recipes._jobs.disputes import MAX_HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
 from zkcoord.recipes._jobs.timetable import timetable_of
 
 SEEDS, BATCHES = int(os.environ.get("ZKCOORD_JOB_SEEDS", "60")) // 10, 6
@@ -32,7 +32,7 @@ SCHEDULES = (
 )
 
 #: The job has the schedule of the remaining hosts so many seconds after the last other host has gone.
-SETTLE_S = (MISSED_BEATS + 1) * LONGEST_BEAT_S + 10
+SETTLE_S = (MAX_MISSED_HEARTBEATS + 1) * MAX_HEARTBEAT_INTERVAL_S + 10
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # Hosts die with their loops.
 

@@ -34,4 +34,4 @@ def test_next_outage_gets_its_own_warning(timer, job):
 
 
 def test_store_that_has_answered_is_not_blamed_for_a_skipped_run(timer):
-    assert "more jobs are due than this host can start" == timer._obstacle(timer._states[0])
+    assert "more jobs are due than this host can start" == timer._delay_reason(timer._states[0])

@@ -11,8 +11,8 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord.recipes import Scheduler, once
 from zkcoord.recipes._jobs.jobs import Job
-from zkcoord.recipes._jobs.pacing import MOST_STARTING, STALLED_S, StartThrottle
-from zkcoord.recipes._jobs.timer import MOST_HUNG
+from zkcoord.recipes._jobs.pacing import MAX_STARTING, STALLED_S, StartThrottle
+from zkcoord.recipes._jobs.timer import MAX_HUNG_CALLS
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # Hosts end with their grants.
 
@@ -101,13 +101,13 @@ def test_hung_function_is_left_behind_as_another_host_would(
 def test_job_leaves_only_a_few_threads_and_goes_on_when_they_return(virtual, memory, caplog):
     job = Hanging(memory, lambda call: True, attempts=1)
     with job.scheduler:
-        virtual.sleep(60 * (MOST_HUNG + 3) + 30)
-        assert MOST_HUNG == len(job.calls)
+        virtual.sleep(60 * (MAX_HUNG_CALLS + 3) + 30)
+        assert MAX_HUNG_CALLS == len(job.calls)
         skipped = [one.levelno for one in caplog.records if "earlier calls still hang" in one.getMessage()]
         assert [logging.ERROR] * 4 == skipped  # The last of the hung slots, and the three after it.
         job.released.set()
         virtual.sleep(60)
-    assert MOST_HUNG + 1 == len(job.calls)
+    assert MAX_HUNG_CALLS + 1 == len(job.calls)
 
 
 def test_function_that_returns_soon_after_max_hold_is_not_repeated(virtual, memory, caplog):
@@ -129,7 +129,7 @@ def test_stop_does_not_wait_for_a_hung_function(virtual, memory, stops_after_s):
 
 # --- many jobs that are due together
 
-MANY = 5 * MOST_STARTING
+MANY = 5 * MAX_STARTING
 
 
 @pytest.mark.slow
@@ -146,7 +146,7 @@ def test_many_jobs_start_a_few_at_a_time_and_all_run_however_short_catch_up_is(f
 
 @pytest.mark.slow
 def test_long_jobs_delay_no_other_on_any_host(fleet):
-    jobs = [fleet.job(f"/{number}", takes_s=30) for number in range(3 * MOST_STARTING)]
+    jobs = [fleet.job(f"/{number}", takes_s=30) for number in range(3 * MAX_STARTING)]
     fleet.start(*jobs)
     fleet.start(*jobs, fleet.job("/short"))
     fleet.until("13:00:01")
@@ -167,13 +167,13 @@ def test_time_that_is_lost_to_overload_is_logged_and_no_job_starves(fleet, memor
 
 def test_starts_that_get_no_answer_hold_up_the_others_only_briefly():
     pace = StartThrottle()
-    for number in range(3 * MOST_STARTING):
+    for number in range(3 * MAX_STARTING):
         pace.add(number, is_poll=False)
-    assert MOST_STARTING == len([*iter(lambda: pace.admit(0.0), None)])
+    assert MAX_STARTING == len([*iter(lambda: pace.admit(0.0), None)])
     pace.mark_replied(0, 0.5)
-    assert [MOST_STARTING] == [*iter(lambda: pace.admit(0.5), None)]
+    assert [MAX_STARTING] == [*iter(lambda: pace.admit(0.5), None)]
     assert 0.5 + STALLED_S == pace.next_at
-    assert MOST_STARTING == len([*iter(lambda: pace.admit(0.5 + STALLED_S), None)])
+    assert MAX_STARTING == len([*iter(lambda: pace.admit(0.5 + STALLED_S), None)])
 
 
 def test_runs_and_polls_take_turns():

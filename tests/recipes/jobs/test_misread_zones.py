@@ -255,7 +255,7 @@ def test_mounted_host_leaves_a_job_the_name_of_a_zone_with_its_clock(mount, monk
     """Other hosts read Etc/UTC as UTC, and would be refused. Beirut's clock changes at another hour."""
     # At noon, the two zones agree on each day of the year. Only the moments of their changes differ.
     monkeypatch.setattr(clock, "wall", lambda: NEW_YEAR + DAY_S / 2)
-    zones._has_same_clock.cache_clear()
+    zones._has_same_offsets.cache_clear()
     mount("Europe/Athens")
     history = after_run(JobHistory(), slot_of("0 12 * * *", NEW_YEAR, stored))
     slot = slot_of("0 12 * * *", NEW_YEAR + DAY_S)

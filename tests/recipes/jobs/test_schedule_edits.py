@@ -38,7 +38,7 @@ class Deployments(Fleet):
 @pytest.fixture(params=["threads", "asyncio"])
 def fleet(request, virtual, memory, monkeypatch):
     for module in ("timer", "timer_async"):  # No clock is stepped here.
-        monkeypatch.setattr(f"zkcoord.recipes._jobs.{module}.LOOK_S", 3600.0)
+        monkeypatch.setattr(f"zkcoord.recipes._jobs.{module}.MAX_SLEEP_S", 3600.0)
     return Deployments(virtual, memory, request.param == "asyncio")
 
 

@@ -227,7 +227,7 @@ def nights(first, last):
 @pytest.mark.slow
 def test_year_on_three_hosts_runs_each_planned_time_once(fleet, virtual, monkeypatch):
     for module in ("timer", "timer_async"):  # else the year has 19 million looks at the clock
-        monkeypatch.setattr(f"zkcoord.recipes._jobs.{module}.LOOK_S", 3 * 3600.0)
+        monkeypatch.setattr(f"zkcoord.recipes._jobs.{module}.MAX_SLEEP_S", 3 * 3600.0)
     nightly = fleet.job("/nightly", "CRON_TZ=Europe/Berlin 30 2 * * *")
     start = functools.partial(fleet.start, nightly, catch_up=timedelta(hours=6))
     hosts, draw = [start() for _ in range(3)], virtual.random

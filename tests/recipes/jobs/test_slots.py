@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from zkcoord.recipes._jobs import slots as rules
-from zkcoord.recipes._jobs.slots import LONGEST_HISTORY, JobAttempt, JobHistory, Slot, SlotState, slot_at
+from zkcoord.recipes._jobs.slots import MAX_HISTORY_LENGTH, JobAttempt, JobHistory, Slot, SlotState, slot_at
 
 YEAR = [datetime(2026, 1, 1, 0, 30, tzinfo=UTC) + timedelta(hours=hour) for hour in range(366 * 24)]
 
@@ -101,11 +101,11 @@ def test_names_with_any_characters_are_told_apart_in_the_queue():
 
 def test_history_is_bounded_and_survives_json():
     history = JobHistory()
-    for number in range(1, LONGEST_HISTORY + 5):
+    for number in range(1, MAX_HISTORY_LENGTH + 5):
         history = history.add(attempt(HOURS[1], number=number), "hour")
     history = history.with_last_ended(SlotState.FAILED, 1.5, "x" * 5_000 + "the end")
 
-    assert [SlotState.DIED] * (LONGEST_HISTORY - 1) + [SlotState.FAILED] == [
+    assert [SlotState.DIED] * (MAX_HISTORY_LENGTH - 1) + [SlotState.FAILED] == [
         run.state for run in history.runs
     ]
     assert rules.MAX_ERROR_LENGTH == len(history.runs[-1].error)

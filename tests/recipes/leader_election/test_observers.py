@@ -29,7 +29,7 @@ PREFIXES = {
 def observe(election_front, make_coordinator, proxy, path, monkeypatch):
     """``observe(client)`` starts an observer, and returns its queue of leaders. It stops before the clients."""
     for module in _follow, _follow_async:  # the periodic read must not hide a missing watch
-        monkeypatch.setattr(module, "_FOLLOW_S", 10 * PATIENCE_S)
+        monkeypatch.setattr(module, "_REREAD_INTERVAL_S", 10 * PATIENCE_S)
     running = []
 
     def start(client, **options):
@@ -168,7 +168,7 @@ def test_standby_of_another_library_is_a_conflict(election_front, coordinator, z
 
 
 def test_a_standby_with_the_name_of_the_former_leader_is_not_taken_for_it(coordinator, zk, path, monkeypatch):
-    monkeypatch.setattr(_follow, "_FOLLOW_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(_follow, "_REREAD_INTERVAL_S", 10 * PATIENCE_S)
     first, second = (f"{path}/{PREFIXES['kazoo']}{number:010d}" for number in range(2))
     zk.create(second, b"b", ephemeral=True, makepath=True)
     coordinator.connect(PATIENCE_S)

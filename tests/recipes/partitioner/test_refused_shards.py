@@ -95,6 +95,6 @@ def test_a_wrong_function_does_not_flood_the_log(start, pauses, caplog):
 def test_no_number_of_shards_pauses_for_more_than_30_seconds():
     retries = RetryPolicy(partitioner.log, "partitioner", "/p")
     for _ in range(20):
-        retries.lengthen_pause(partitioner.MOST_SHARDS)
+        retries.lengthen_pause(partitioner.MAX_SHARDS)
 
     assert 30 == retries.pause_s

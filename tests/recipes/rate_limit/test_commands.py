@@ -26,7 +26,7 @@ from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
 from zkcoord.recipes import RateLimit, RateLimitError, Reservation, Window
 from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
-from zkcoord.recipes._reservation.places import encode_place, new_start
+from zkcoord.recipes._reservation.places import encode_place, new_start_holder
 
 #: The commands need a server, or a file.
 pytestmark = on(
@@ -104,12 +104,12 @@ def scrape(hosts, root, depth=None):
 
 def start_as_2_3_0(path):
     """A start of that release is a place that nobody releases."""
-    take(Reservation(path, places=3), new_start(), ttl=3600)
+    take(Reservation(path, places=3), new_start_holder(), ttl=3600)
 
 
 def request_quiet(path):
     record = f"{path}{QUIET_REQUEST}0123"
-    data = encode_place(record, 600_000, new_start(), token=1, places=1)
+    data = encode_place(record, 600_000, new_start_holder(), token=1, places=1)
     assert reservation_store_for(None, path).put(record, None, data, Deadline(PATIENCE_S))
 
 
@@ -157,7 +157,7 @@ def test_waiters_are_shown(llm, path, text_of, usage, json_of):
         stop.set()
         waiter.result(PATIENCE_S)
 
-    with Lock(path + QUEUE_LOCK_SUFFIX, label=new_start()):
+    with Lock(path + QUEUE_LOCK_SUFFIX, label=new_start_holder()):
         assert f"pid {os.getpid()} waits in the queue. If it has zkcoord 2.3.0" in text_of("why", path)
 
 

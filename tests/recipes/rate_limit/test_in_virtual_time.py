@@ -11,7 +11,7 @@ from tests.recipes.reservation.test_in_virtual_time import hang_up, once
 from zkcoord import AcquireCancelledError, ConnectionLostError
 from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation
 from zkcoord.recipes._rate_limit.record import is_rate_record
-from zkcoord.recipes._reservation.places import new_start
+from zkcoord.recipes._reservation.places import new_start_holder
 
 
 def events(caplog):
@@ -306,7 +306,7 @@ def test_a_caller_of_2_3_0_that_has_counted_adds_no_start_unseen(virtual, memory
     old_host = virtual.new_host()
     memory.before = once("write", lambda: old_host.pause(1))
     old_call = old_host.run(
-        lambda: Reservation("/rate", places=2, client=memory.url_of()).try_acquire(new_start(), ttl=60)
+        lambda: Reservation("/rate", places=2, client=memory.url_of()).try_acquire(new_start_holder(), ttl=60)
     )
     virtual.sleep(0.5)
     limit = limit_of(memory, 2, 60)
@@ -318,7 +318,7 @@ def test_a_caller_of_2_3_0_that_has_counted_adds_no_start_unseen(virtual, memory
 
 def test_a_clock_that_steps_back_frees_no_start(virtual, memory, monkeypatch):
     limit = limit_of(memory, 5, 1)
-    Reservation("/rate", places=5, client=memory.url_of()).acquire(new_start(), ttl=1)
+    Reservation("/rate", places=5, client=memory.url_of()).acquire(new_start_holder(), ttl=1)
     true_wall = memory.wall
     monkeypatch.setattr(memory, "wall", lambda: true_wall() - 30)
 

@@ -16,7 +16,7 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation, Window
 from zkcoord.recipes._rate_limit.usage import usage_of
-from zkcoord.recipes._reservation.places import new_start
+from zkcoord.recipes._reservation.places import new_start_holder
 
 
 def usage(path):
@@ -110,7 +110,7 @@ def test_until_ends_a_wait_that_uses_nothing(make, path):
 
 def test_starts_of_2_3_0_count_and_it_adds_none_beside_the_record(make, path):
     def start_as_2_3_0():
-        return Reservation(path, places=7).try_acquire(new_start(), ttl=600) is not None
+        return Reservation(path, places=7).try_acquire(new_start_holder(), ttl=600) is not None
 
     limit = make(7, per=600)
 

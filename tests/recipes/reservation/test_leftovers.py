@@ -51,7 +51,7 @@ def test_other_calls_sweep_abandoned_keys(store, path, sweeping):
 
 @on("zookeeper")
 def test_a_sweep_lists_no_large_directory(store, path, sweeping, monkeypatch):
-    monkeypatch.setattr(reservation_store, "_MOST_LISTED", 3)
+    monkeypatch.setattr(reservation_store, "_MAX_LISTED", 3)
     for number in range(4):
         znodes.create(f"{path}/{number}")
     kazoo, listed = type(Coordinator.of().client), []

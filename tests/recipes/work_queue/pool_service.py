@@ -42,7 +42,7 @@ async def work_in_task(item):
 
 
 def report_stop(queue):
-    while not (pools := list(queue._own_parts.pools)):
+    while not (pools := list(queue._process_state.pools)):
         sleep(0.01)
     while not pools[0]._stopped.is_set():
         sleep(0.1)

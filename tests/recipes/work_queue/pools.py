@@ -60,7 +60,7 @@ class Running:
 
     @property
     def is_watching(self):
-        return any(pool._line.is_watching for pool in list(self.queue._own_parts.pools))
+        return any(pool._idle_pool_queue.is_watching for pool in list(self.queue._process_state.pools))
 
 
 class Gate:

@@ -28,7 +28,7 @@ def note(what: str, item: Item | AsyncItem) -> None:
 
 def asleep(queue: Any) -> int:
     """Return how many calls of ``claim`` are asleep."""
-    lines = queue._own_parts.finder.waiters._lines.copy().values()
+    lines = queue._process_state.finder.waiters._claimers_by_group.copy().values()
     return sum(bool(one.woken._waiting) and not one.woken.is_set() for line in lines for one in line[:])
 
 

@@ -16,7 +16,7 @@ LINE = "/q/consumers/idle"
 @pytest.fixture(autouse=True)
 def no_polls(monkeypatch):
     for module in (pool, pool_async):
-        monkeypatch.setattr(module, "OWN_LOOK_S", (3600.0, 3600.0))
+        monkeypatch.setattr(module, "POLL_RANGE_S", (3600.0, 3600.0))
     for module in (items, items_async):
         monkeypatch.setattr(module, "RELIST_INTERVAL_S", 3600.0)
 
@@ -28,7 +28,7 @@ def members(producer):
 @pytest.mark.slow
 def test_an_item_wakes_few_pools_and_a_burst_reaches_all(start_pool, producer, gate, server, monkeypatch):
     for module in (idle_pools, idle_pools_async):
-        monkeypatch.setattr(module, "TURN_S", 3600.0)
+        monkeypatch.setattr(module, "MAX_PERMIT_S", 3600.0)
     producer.put(b"later", delay=3600)
     pools = [start_pool(gate) for _ in range(8)]
     wait_until(lambda: 8 == len(members(producer)))
@@ -46,7 +46,7 @@ def test_an_item_wakes_few_pools_and_a_burst_reaches_all(start_pool, producer, g
 
 def test_a_pool_looks_for_itself_if_both_holders_hang(start_pool, producer, gate, monkeypatch):
     for module in (pool, pool_async):
-        monkeypatch.setattr(module, "OWN_LOOK_S", (0.05, 0.1))
+        monkeypatch.setattr(module, "POLL_RANGE_S", (0.05, 0.1))
     producer.size()
     with ZkSemaphore(LINE, permits=2, client=producer._client).acquire(permits=2):
         running = start_pool(gate, workers=2)
@@ -78,7 +78,7 @@ def test_a_pool_does_without_a_line_that_is_refused(start_pool, producer, server
 
 def test_a_permit_is_given_up_now_and_then(start_pool, producer, monkeypatch):
     for module in (idle_pools, idle_pools_async):
-        monkeypatch.setattr(module, "TURN_S", 0.1)
+        monkeypatch.setattr(module, "MAX_PERMIT_S", 0.1)
     start_pool(print)
     first = wait_until(lambda: members(producer))
 
@@ -116,7 +116,7 @@ def test_an_operators_write_lock_works_beside_the_line(start_pool, producer, gat
 @pytest.mark.slow
 def test_idle_pools_are_not_reported_as_users_of_a_lock(start_pool, producer, monkeypatch, request):
     for module in (idle_pools, idle_pools_async):
-        monkeypatch.setattr(module, "TURN_S", 0.05)
+        monkeypatch.setattr(module, "MAX_PERMIT_S", 0.05)
     telemetry, seen = Telemetry(None), set()
     request.addfinalizer(telemetry.instrumentation.uninstrument)
     producer.size()

@@ -37,7 +37,7 @@ from zkcoord import (
 )
 from zkcoord._stores.zookeeper.znodes import calls as for_threads
 from zkcoord.recipes import AsyncWorkQueue, Counter, WaitTimeoutError, WorkQueue
-from zkcoord.recipes._work_queue.items import RELIST_INTERVAL_S, SMALL, item_prefix
+from zkcoord.recipes._work_queue.items import MAX_SMALL_LISTING, RELIST_INTERVAL_S, item_prefix
 
 pytestmark = pytest.mark.servers("embedded", "real")
 
@@ -176,7 +176,7 @@ def test_an_alarm_of_the_program_ends_a_claim(queue, monkeypatch):
     def strike(*_):
         raise TimeoutError("alarm")
 
-    monkeypatch.setattr(queue._own_parts.layout, "ensure_directories", strike)
+    monkeypatch.setattr(queue._process_state.layout, "ensure_directories", strike)
     with pytest.raises(TimeoutError, match="alarm"):
         queue.claim(timeout=0.1)
 
@@ -295,7 +295,7 @@ def test_a_place_that_somebody_deletes_frees_the_items_of_a_living_session(queue
 
 def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
     queue.put(b"work")
-    enter, deleted = queue._own_parts.claims.acquire_read_lock, []
+    enter, deleted = queue._process_state.claims.acquire_read_lock, []
 
     def strike(deadline):
         lost = enter(deadline)
@@ -304,7 +304,7 @@ def test_no_claim_is_made_from_a_place_that_was_just_deleted(queue, zk, path):
             zk.delete(f"{path}/consumers/{lost.grant.name}")
         return lost
 
-    queue._own_parts.claims.acquire_read_lock = strike
+    queue._process_state.claims.acquire_read_lock = strike
     with queue.claim(timeout=PATIENCE_S) as item:
         assert [item._claimed.grant.name] == zk.get_children(f"{path}/consumers") != deleted
         assert 1 == len(deleted) == item.attempt
@@ -632,14 +632,14 @@ def test_a_queue_that_is_deleted_is_made_again(queue, other, zk, path):
 def test_a_directory_that_is_deleted_while_a_consumer_works_is_made_again(coordinator, zk, path):
     """As by ``zkcoord gc``, which deletes empty directories. The item used to stay in the queue for good."""
     with WorkQueue(path, client=coordinator, max_attempts=1) as queue:
-        item_id, enter = queue.put(b"work"), queue._own_parts.claims.acquire_read_lock
+        item_id, enter = queue.put(b"work"), queue._process_state.claims.acquire_read_lock
 
         def strike(deadline):
-            place, queue._own_parts.claims.acquire_read_lock = enter(deadline), enter
+            place, queue._process_state.claims.acquire_read_lock = enter(deadline), enter
             zk.delete(f"{path}/claims")
             return place
 
-        queue._own_parts.claims.acquire_read_lock = strike
+        queue._process_state.claims.acquire_read_lock = strike
         item = queue.claim(timeout=PATIENCE_S)
         zk.delete(f"{path}/dead")
         item.nack()
@@ -692,7 +692,7 @@ def test_what_is_given_back_in_the_background_is_not_given_up_on_the_word_of_a_d
 
     monkeypatch.setattr(for_threads, "transaction", reach)
     monkeypatch.setattr(for_threads, "get", lambda *args, **more: get(*args, **more) if reached[1:] else None)
-    item._drop()
+    item._nack_later()
     with other.claim(timeout=PATIENCE_S) as item:
         assert (b"work", 2) == (item.data, item.attempt)
 
@@ -736,21 +736,24 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
     zk.get_children(f"{path}/items/0100")
     listed_s = time.monotonic() - began
     listings = (
-        queue._own_parts.finder._listings["0100"]._seen,
-        len(queue._own_parts.finder._listings["0100"].names),
+        queue._process_state.finder._listings["0100"]._listed_changes,
+        len(queue._process_state.finder._listings["0100"].names),
     )
 
     other.put(b"urgent", priority=1)
     began = time.monotonic()
     wait_until(
-        lambda: queue._own_parts.finder._priorities._changes > queue._own_parts.finder._priorities._seen
+        lambda: (
+            queue._process_state.finder._priorities._changes
+            > queue._process_state.finder._priorities._listed_changes
+        )
     )  # its watch has fired
     with queue.claim(timeout=PATIENCE_S) as item:
         claimed_s = time.monotonic() - began
         assert b"urgent" == item.data
     assert listings == (
-        queue._own_parts.finder._listings["0100"]._seen,
-        len(queue._own_parts.finder._listings["0100"].names),
+        queue._process_state.finder._listings["0100"]._listed_changes,
+        len(queue._process_state.finder._listings["0100"].names),
     )
     print(f"{WAITING} items: claimed in {claimed_s * 1000:.1f} ms, listed in {listed_s * 1000:.1f} ms")
     if "ZKCOORD_WAITING_ITEMS" in os.environ:
@@ -761,18 +764,18 @@ def test_an_urgent_item_is_found_without_a_listing_of_all_that_wait(queue, other
 
 
 def test_a_waiting_consumer_seldom_lists_many_delayed_items(queue, other, monkeypatch):
-    monkeypatch.setattr("zkcoord.recipes._work_queue.items.LISTING_SHARE", 1e9)
-    for _ in range(SMALL + 1):
+    monkeypatch.setattr("zkcoord.recipes._work_queue.items.LISTING_PAUSE_FACTOR", 1e9)
+    for _ in range(MAX_SMALL_LISTING + 1):
         other.put(b"later", delay=3600)
     waiting = when_asleep(queue)
-    listing = queue._own_parts.finder._listings["0100"]
-    listed = listing._seen
+    listing = queue._process_state.finder._listings["0100"]
+    listed = listing._listed_changes
     for _ in range(3):
         other.put(b"later", delay=3600)
         listing.mark_changed()  # as its watch does
     other.put(b"urgent", priority=1)
     assert b"urgent" == waiting.result(PATIENCE_S).data
-    assert listed == listing._seen
+    assert listed == listing._listed_changes
 
 
 @pytest.fixture

@@ -128,7 +128,7 @@ def test_a_thousand_tasks_may_claim_at_once(coordinator, zk, path):
         async with AsyncWorkQueue(path, client=coordinator) as queue:
             await queue.size()
             await asyncio.gather(
-                *(queue._own_parts.claims.acquire_read_lock(Deadline(PATIENCE_S)) for _ in range(1000))
+                *(queue._process_state.claims.acquire_read_lock(Deadline(PATIENCE_S)) for _ in range(1000))
             )
 
     asyncio.run(work())
@@ -274,7 +274,7 @@ def test_an_item_is_not_lost_with_the_event_loop_of_an_earlier_one(make_coordina
             item.check()
         if is_second:
             assert await queue.try_claim() is None
-            assert 1 == len(queue._own_parts.claims._grants)  # it keeps no closed loops
+            assert 1 == len(queue._process_state.claims._grants)  # it keeps no closed loops
             await queue.close()
 
     asyncio.run(work(False))

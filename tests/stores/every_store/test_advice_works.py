@@ -163,7 +163,7 @@ def test_an_unknown_scheme_is_told_the_known_ones(hosts_of, use, zkcoord, scheme
 @pytest.fixture
 def hints(caplog, monkeypatch):
     """``hints()`` gives the warnings about settings so far."""
-    monkeypatch.setattr(settings, "_said", set())
+    monkeypatch.setattr(settings, "_logged_warnings", set())
     return lambda: [one.zkcoord_fields["hint"] for one in caplog.records if one.name == "zkcoord.settings"]
 
 

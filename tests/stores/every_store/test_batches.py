@@ -64,7 +64,7 @@ def test_a_listing_takes_three_round_trips_for_a_hundred(hosts_of, store, kind, 
 def test_batches_are_complete_without_a_single_server(hosts_of, store, kind, path, zkcoord, monkeypatch):
     single, run = [], listing._run
     monkeypatch.setattr(listing, "_run", lambda *given, **named: single.append(1) or run(*given, **named))
-    monkeypatch.setattr(lease_admin, "_BATCH", 8)
+    monkeypatch.setattr(lease_admin, "_READ_BATCH", 8)
 
     with filled(hosts_of(store), path, kind, 20):
         single.clear()  # each new job has read whether its path is reserved

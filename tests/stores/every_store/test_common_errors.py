@@ -331,7 +331,7 @@ def test_a_mistyped_command_gets_a_suggestion(zkcoord, on_terminal, typed, meant
 
 @pytest.fixture
 def orders(zookeeper, path, monkeypatch):
-    monkeypatch.setattr(mistyped_path, "_LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(mistyped_path, "_TIMEOUT_S", PATIENCE_S)
     with ZkLock(f"{path}/locks/orders"):
         znodes.create(f"{path}/locks/order")
         yield
@@ -364,7 +364,7 @@ def test_a_script_gets_no_suggestion(orders, path, on_terminal, options, streams
 
 
 def test_a_suggestion_that_takes_too_long_is_left_out(orders, path, on_terminal, monkeypatch):
-    monkeypatch.setattr(mistyped_path, "_LIMIT_S", 0.0)
+    monkeypatch.setattr(mistyped_path, "_TIMEOUT_S", 0.0)
 
     code, lines = on_terminal("holders", f"{path}/locks/ordrs")
 

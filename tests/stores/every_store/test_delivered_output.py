@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.subprocesses import cli, programs
 from tests.support.waiting import wait_until
-from zkcoord.cli.run.output import MOST_BYTES_IN_MEMORY
+from zkcoord.cli.run.output import MAX_BYTES_IN_MEMORY
 from zkcoord.recipes._jobs.jobs import Job
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
@@ -102,8 +102,8 @@ def test_host_that_has_lost_the_slot_does_not_call_it_failed(start, path, tmp_pa
         (SMALL_SPOOL, "head -c 100 /dev/zero", 0, len("whole\n")),
         (SMALL_SPOOL, "head -c 101 /dev/zero", 3, 101),
         (SMALL_SPOOL, "echo part; head -c 101 /dev/zero >&2", 0, len("whole\n")),
-        (READ_ONLY, f"head -c {MOST_BYTES_IN_MEMORY} /dev/zero", 0, len("whole\n")),
-        (READ_ONLY, f"head -c {MOST_BYTES_IN_MEMORY + 1} /dev/zero", 3, MOST_BYTES_IN_MEMORY + 1),
+        (READ_ONLY, f"head -c {MAX_BYTES_IN_MEMORY} /dev/zero", 0, len("whole\n")),
+        (READ_ONLY, f"head -c {MAX_BYTES_IN_MEMORY + 1} /dev/zero", 3, MAX_BYTES_IN_MEMORY + 1),
     ],
     ids=["held", "too much", "too much on stderr", "held in memory", "too much for memory"],
 )

@@ -99,7 +99,7 @@ def sqlite_without_space(servers, stack, tmp_path):
 )
 def full(request, servers, tmp_path, monkeypatch):
     """A store's URL, and a function that makes room. Unknown errors would become refusals at their third time."""
-    monkeypatch.setattr(error_kinds, "_LASTS_S", 0.0)
+    monkeypatch.setattr(error_kinds, "_MIN_REPEAT_SPAN_S", 0.0)
     with ExitStack() as stack:
         url, make_room = request.param(servers, stack, tmp_path)
         stack.callback(make_room)
@@ -195,7 +195,7 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 3], ids=["one", "Redlock"])
 def test_timeout_quotes_the_server(started, monkeypatch, count):
-    monkeypatch.setattr(error_kinds, "_LASTS_S", 0.0)
+    monkeypatch.setattr(error_kinds, "_MIN_REPEAT_SPAN_S", 0.0)
     urls = [f"redis://127.0.0.1:{started(Redis, '--maxmemory', '1').port}" for _ in range(count)]
     with pytest.raises(ConnectionLostError) as caught:
         RedisLock("/a", client=urls if count > 1 else urls[0]).acquire(timeout=1.5)

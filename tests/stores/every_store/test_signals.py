@@ -28,10 +28,10 @@ class Handler:
 @pytest.fixture
 def lock(url, path, monkeypatch):
     """A lock with an open connection, whose requests run in this thread however busy the machine is."""
-    monkeypatch.setattr("zkcoord._stores.leases.pool._HERE_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.pool._INLINE_TIMEOUT_S", PATIENCE_S)
     lock = (RedisLock if url.startswith("redis") else SqlLock)(path, timeout=PATIENCE_S)
     lock.acquire().release()
-    if not lock._renewer().pool._runs_here:
+    if not lock._renewer().pool._can_run_inline:
         pytest.skip("requests to a Redis Cluster never run in the caller's thread")
     return lock
 
@@ -46,7 +46,7 @@ def handle():
 @pytest.fixture
 def after_next_step(monkeypatch):
     """``after_next_step(action)`` calls the action at the end of the next step that runs in this thread."""
-    actions, run_here = [], OperationPool._run_here
+    actions, run_here = [], OperationPool._run_inline
 
     def patched(pool, step, *more):
         def longer_step(connection):
@@ -57,7 +57,7 @@ def after_next_step(monkeypatch):
 
         return run_here(pool, longer_step, *more)
 
-    monkeypatch.setattr(OperationPool, "_run_here", patched)
+    monkeypatch.setattr(OperationPool, "_run_inline", patched)
     return actions.append
 
 

@@ -17,7 +17,7 @@ from zkcoord.recipes import AsyncLeaderElection, AsyncPartitioner, LeaderElectio
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(why_command, "_LASTS_S", 0.0)
+    monkeypatch.setattr(why_command, "_MIN_CYCLE_AGE_S", 0.0)
 
 
 def run_in_thread(kind, hosts, path, wanted):

@@ -11,7 +11,7 @@ from tests.support.waiting import in_thread
 from zkcoord import AcquireTimeoutError, ConnectionLostError
 from zkcoord._runtime import clock
 from zkcoord._stores.leases.backend import RequestPriority
-from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.leases.pool import MAX_CALLER_THREADS
 
 # Hosts end with the test, and need not release what they hold.
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
@@ -109,7 +109,7 @@ def test_read_whose_timeout_ends_in_the_queue_does_not_blame_the_server(at_once)
 def renewer(virtual, memory):
     """A renewer all of whose threads for callers are busy for the next 0.1 s."""
     renewer = MemoryLock("/a", client=memory.url)._renewer()
-    for _ in range(MOST):
+    for _ in range(MAX_CALLER_THREADS):
         renewer.pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
     virtual.sleep(0.01)
     return renewer
@@ -133,7 +133,7 @@ def test_other_requests_go_before_the_polls_that_were_there_first(virtual, renew
 
     for call in polls:
         call.result()
-    assert order.index("other") < MOST
+    assert order.index("other") < MAX_CALLER_THREADS
 
 
 @pytest.mark.slow

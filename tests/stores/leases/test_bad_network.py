@@ -49,7 +49,7 @@ def test_a_listing_waits_for_a_slow_server(virtual, memory, monkeypatch):
     monkeypatch.setattr(
         MemoryBackend, "holder", lambda *given, name: virtual.sleep(4) or holder(*given, name)
     )
-    monkeypatch.setattr(grant._renewer.pool, "_runs_here", False)  # as for a task
+    monkeypatch.setattr(grant._renewer.pool, "_can_run_inline", False)  # as for a task
 
     assert [grant.token] == [member.token for member in lock.queue(timeout=5)]
     assert grant.release()

@@ -204,7 +204,7 @@ def test_server_that_is_down_at_first_is_waited_for(virtual, memory):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr("zkcoord._stores.leases.error_kinds._LASTS_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.leases.error_kinds._MIN_REPEAT_SPAN_S", 0.0)
 
 
 def test_trigger_that_rejects_each_lock_is_quoted(tmp_path, impatient):

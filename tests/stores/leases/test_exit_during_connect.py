@@ -61,7 +61,7 @@ def test_ctrl_c_ends_the_wait_without_a_traceback(output_of):
 import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.stderr, connects = sys.stdout, zkcoord._runtime.connects
-connects._CONNECT_S = connects._WAIT_S = 600
+connects._MAX_CONNECT_AGE_S = connects._EXIT_WAIT_S = 600
 def interrupt():
     while not connects.are_finished():
         time.sleep(0.001)
@@ -124,7 +124,7 @@ def last():
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_child_does_not_wait_for_its_parents_connect(output_of):
     source = """
-zkcoord._runtime.connects._CONNECT_S = zkcoord._runtime.connects._WAIT_S = 600
+zkcoord._runtime.connects._MAX_CONNECT_AGE_S = zkcoord._runtime.connects._EXIT_WAIT_S = 600
 begin_connect(threading.Event().wait)
 if os.fork():
     os._exit(os.waitstatus_to_exitcode(os.wait()[1]))

@@ -45,7 +45,7 @@ from zkcoord._stores.leases.acquire import LeaseAcquire
 from zkcoord._stores.leases.backend import BusyReply, WorkerGroup
 from zkcoord._stores.leases.lease import Renewer
 from zkcoord._stores.leases.polling import QueuePosition
-from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.leases.pool import MAX_CALLER_THREADS
 from zkcoord._stores.leases.renewal_policy import DEFAULT_POLICY
 from zkcoord._stores.redis.backend import RedisBackend
 from zkcoord._stores.sql.backend import SqlBackend
@@ -360,7 +360,7 @@ def test_who_becomes_next_in_line_asks_often_again(connect: Any, monkeypatch: py
     for module in ("zkcoord._stores.leases.acquire", "zkcoord._lock.acquire"):
         monkeypatch.setattr(f"{module}.clock", SimpleNamespace(now=lambda: 60.0))
     call = LeaseAcquire(renewer, SimpleQueue(), lock._spec, lock._owner(), 10.0, DEFAULT_POLICY, None)
-    call._rank = QueuePosition(since=0.0)
+    call._queue_position = QueuePosition(since=0.0)
     steps = call.run()
     assert [(60.5, 1), (60.005, 1)] == [next(steps), next(steps)]
     steps.close()
@@ -570,7 +570,7 @@ def test_lock_works_again_once_there_are_threads(connect: Any, monkeypatch: pyte
         raise RuntimeError("can't start new thread")
 
     lock = SqlLock("/a", client=connect)
-    for _ in range(MOST + 1):
+    for _ in range(MAX_CALLER_THREADS + 1):
         with monkeypatch.context() as patched:
             patched.setattr(threading.Thread, "start", refuse)
             with pytest.raises(RuntimeError):
@@ -584,7 +584,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 ) -> None:
     """After a failover from a server that fell silent, PyMySQL waits for that one for ever."""
     monkeypatch.setattr("zkcoord._stores.leases.pool._STUCK_S", 0.1)
-    gate, silent = threading.Event(), [None] * MOST
+    gate, silent = threading.Event(), [None] * MAX_CALLER_THREADS
 
     def connect_to_silent_server_first() -> Any:
         if silent:
@@ -593,7 +593,7 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
         return connect()
 
     lock = SqlLock("/a", client=connect_to_silent_server_first)
-    for _ in range(MOST):
+    for _ in range(MAX_CALLER_THREADS):
         lock._renewer().pool.start_operation(lambda _: None, now() + ANSWER_S, id)
     wait_until(lambda: not silent)
     assert lock.acquire(timeout=PATIENCE_S).release()
@@ -602,15 +602,15 @@ def test_threads_that_are_stuck_in_a_driver_are_replaced(
 
 def test_what_is_held_is_renewed_while_others_wait_to_be_served(connect: Any) -> None:
     renewer, done, gate = Renewer(sql.DRIVER, SqlBackend(connect)), list[str](), threading.Event()
-    for _ in range(MOST + 1):
+    for _ in range(MAX_CALLER_THREADS + 1):
         renewer.pool.start_operation(lambda _: gate.wait(PATIENCE_S), float("inf"), done.append)
-    wait_until(lambda: len(renewer.pool.connections.checkouts) == MOST)
+    wait_until(lambda: len(renewer.pool.connections.checkouts) == MAX_CALLER_THREADS)
     renewer.pool.start_operation(
         lambda _: done.append("renewal"), float("inf"), worker_group=WorkerGroup.RENEWALS
     )
     wait_until(lambda: ["renewal"] == done)
     gate.set()
-    wait_until(lambda: len(done) == MOST + 2)
+    wait_until(lambda: len(done) == MAX_CALLER_THREADS + 2)
 
 
 def test_functions_that_connect_elsewhere_are_told_apart(tmp_path: Path) -> None:
@@ -721,7 +721,7 @@ def test_server_that_hangs_while_a_lock_connects_is_given_up(monkeypatch: pytest
             with contextlib.suppress(BlockingIOError):
                 while True:
                     connections.append(accepted.enter_context(server.accept()[0]))
-            return len(connections) > MOST
+            return len(connections) > MAX_CALLER_THREADS
 
         wait_until(is_asked_by_more_than_all_threads)
 
@@ -752,7 +752,7 @@ def test_logging_handler_that_blocks_delays_no_lock(connect: Any, monkeypatch: p
     logger = logging.getLogger("zkcoord.lease")
     logger.addHandler(handler)
     lock = SqlLock("/a", client=connect)
-    for _ in range(MOST):
+    for _ in range(MAX_CALLER_THREADS):
         lock._renewer().pool.start_operation(lambda _: 1 / 0, now() + PATIENCE_S, failed.put)
         assert isinstance(failed.get(timeout=PATIENCE_S), ZeroDivisionError)
     try:

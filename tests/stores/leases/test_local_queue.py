@@ -23,9 +23,9 @@ from zkcoord import (
     UpgradeError,
 )
 from zkcoord._stores.leases.acquire import LeaseAcquire
-from zkcoord._stores.leases.local_queue import FEW
+from zkcoord._stores.leases.local_queue import MAX_ACTIVE
 
-CROWD = FEW + 6
+CROWD = MAX_ACTIVE + 6
 
 # Hosts end with the test, and need not release what they hold.
 pytestmark = pytest.mark.filterwarnings("ignore:.*dropped without release:ResourceWarning")
@@ -77,7 +77,7 @@ def test_threads_are_granted_in_order_and_only_a_few_wait_on_the_store(virtual, 
     with lock(kind) as grant:
         calls, granted = crowd(kind)
         virtual.sleep(5.0)
-        assert 1 + FEW == on_store(memory)
+        assert 1 + MAX_ACTIVE == on_store(memory)
     for call in calls:
         call.result(1.0)
     assert ([*range(CROWD)], {}) == (granted, grant._renewer.local_queues)
@@ -111,7 +111,7 @@ def test_idle_waiters_cost_no_more_than_a_few(virtual, memory, held_elsewhere, c
         return memory.steps.total() - before
 
     held_elsewhere(kind)
-    assert requests(FEW) * 1.1 >= requests(CROWD)
+    assert requests(MAX_ACTIVE) * 1.1 >= requests(CROWD)
 
 
 @each_kind
@@ -124,7 +124,7 @@ def test_another_process_waits_only_for_a_few_of_a_crowd(virtual, lock, crowd, k
         _, granted = crowd(kind)
         other = virtual.new_host().run(turn)
         virtual.sleep(0.1)
-    assert FEW == other.result()
+    assert MAX_ACTIVE == other.result()
 
 
 @pytest.mark.slow
@@ -485,7 +485,7 @@ def test_order_and_number_of_waiters_on_each_store(place, kind):
 
     with make[kind]() as grant:
         renewer = getattr(grant, "_inner", grant)._renewer
-        for number in range(FEW + 4):
+        for number in range(MAX_ACTIVE + 4):
             calls.append(in_thread(turn, number, make[kind]()))
             wait_until(
                 lambda: (
@@ -495,13 +495,14 @@ def test_order_and_number_of_waiters_on_each_store(place, kind):
             )
         wait_until(
             lambda: (
-                FEW == sum(bool(waiter._place.sequence) for _, waiter in [*renewer.waiters.by_id.values()])
+                MAX_ACTIVE
+                == sum(bool(waiter._waiter_entry.sequence) for _, waiter in [*renewer.waiters.by_id.values()])
             )
         )
-        assert FEW == len(renewer.waiters.by_id)
+        assert MAX_ACTIVE == len(renewer.waiters.by_id)
     for call in calls:
         call.result(PATIENCE_S)
-    assert [*range(FEW + 4)] == granted
+    assert [*range(MAX_ACTIVE + 4)] == granted
 
 
 @pytest.mark.system
@@ -513,7 +514,9 @@ def test_forked_child_does_not_wait_for_its_parents_local_queue(place):
     with lock as grant:
         calls = [in_thread(lambda: lock.acquire().release()) for _ in range(CROWD)]
         wait_until(
-            lambda: [CROWD - FEW] == [len(queue.parked) for queue in grant._renewer.local_queues.values()]
+            lambda: (
+                [CROWD - MAX_ACTIVE] == [len(queue.parked) for queue in grant._renewer.local_queues.values()]
+            )
         )
         if (child := os.fork()) == 0:
             try:
@@ -555,15 +558,15 @@ def test_each_timeout_of_a_crowd_costs_the_same(virtual, memory, lock, held_else
 @each_kind
 def test_dead_waiters_of_many_paths_block_nobody_for_more_than_a_lease(virtual, memory, kind, monkeypatch):
     monkeypatch.setattr(
-        "zkcoord._stores.leases.polling._PAUSE_EACH_S", 0.5
+        "zkcoord._stores.leases.polling._PAUSE_PER_WAITER_S", 0.5
     )  # each waiter stands for a hundred
     paths, crawler = [f"/{number}" for number in range(5)], virtual.new_host()
     held = [memory_lock(kind, path, client=memory.url).acquire() for path in paths]
-    for path in paths * FEW:
+    for path in paths * MAX_ACTIVE:
         crawler.run(lambda path: memory_lock(kind, path, client=memory.url_of()).acquire(), path)
     virtual.sleep(30)
     waiting = [len(entry.waiters) or len(entry.descriptions) - 1 for entry in map(memory.lock_state, paths)]
-    assert [FEW] * len(paths) == waiting  # a living waiter keeps its place
+    assert [MAX_ACTIVE] * len(paths) == waiting  # a living waiter keeps its place
     crawler.kill()
     for grant in held:
         grant.release()

@@ -18,7 +18,7 @@ from tests.support.virtual_time.memory_wire import add_wires
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConnectionLostError, close_connections
 from zkcoord._stores.leases.backend import WorkerGroup
-from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.leases.pool import MAX_CALLER_THREADS
 from zkcoord._stores.memory.backend import MemoryBackend
 from zkcoord.errors import explain
 
@@ -115,7 +115,7 @@ def test_process_connects_again_when_there_is_room(virtual, memory, limit):
     limit.most = 100
     busy_threads(virtual, memory, 2.5)
 
-    assert len(limit.open()) >= MOST
+    assert len(limit.open()) >= MAX_CALLER_THREADS
 
 
 def test_request_does_not_wait_long_beside_a_connection_that_hangs(virtual, memory, limit):
@@ -132,7 +132,7 @@ def test_request_does_not_wait_long_beside_a_connection_that_hangs(virtual, memo
 def test_restart_is_reported_with_the_error_of_the_connect(virtual, memory, limit):
     pool, answers = MemoryLock("/a", client=memory.url)._renewer().pool, []
     limit.most = 100
-    for _ in range(MOST):
+    for _ in range(MAX_CALLER_THREADS):
         pool.start_operation(lambda _: virtual.sleep(0.1), virtual.now + 2)
         virtual.sleep(0.03)
     virtual.sleep(0.2)
@@ -227,7 +227,7 @@ def full_server(request, started):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_real_server_with_one_connection(full_server, caplog, monkeypatch, is_async):
     # On a slow machine, the tasks would never fill the loop's pipeline, so nobody would try a second connection.
-    monkeypatch.setattr("zkcoord._stores.leases.pipeline.MOST_UNANSWERED", 1)
+    monkeypatch.setattr("zkcoord._stores.leases.pipeline.MAX_UNANSWERED", 1)
 
     def cycle(path):
         return lock_at(url, path, client=url).try_acquire().release()

@@ -141,7 +141,7 @@ def postgres(started):
 @pytest.mark.system
 def test_listener_does_not_keep_a_former_waiter_alive(postgres, monkeypatch):
     """That would keep all connections open for longer than DROP DATABASE waits."""
-    monkeypatch.setattr("zkcoord._stores.leases.waiters._UNUSED_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.leases.waiters._LISTENER_IDLE_TIMEOUT_S", 10 * PATIENCE_S)
     lock = SqlLock("/a", client=partial(postgres.connect), lease=600)
     with lock:
         call = in_thread(lambda: lock.acquire().release())
@@ -206,7 +206,7 @@ def sessions_after_a_lock():
 
 before = sessions_after_a_lock()
 # A thread that still works for the lock would keep the connection alive in the child, too.
-wait_until(lambda: not any(one._clock.is_busy or one.pool.is_running for one in kept._servers))
+wait_until(lambda: not any(one._clock_thread.is_busy or one.pool.is_running for one in kept._servers))
 for fork in (os.fork, fork_without_hooks):
     if not (child := fork()):
         gc.collect()

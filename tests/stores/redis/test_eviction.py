@@ -57,8 +57,8 @@ def servers(started):
 
 @pytest.fixture
 def caches(servers, monkeypatch):
-    monkeypatch.setattr(f"{EVICTION}._SOON_S", 0.0)
-    monkeypatch.setattr(f"{EVICTION}._SELDOM_S", 0.0)
+    monkeypatch.setattr(f"{EVICTION}._SHORT_CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(f"{EVICTION}._LONG_CHECK_INTERVAL_S", 0.0)
     with ExitStack() as stack:
         caches = [Cache(server) for server in servers]
         for cache in caches:
@@ -118,14 +118,14 @@ def test_client_that_was_served_waits_on_its_connections_until_there_is_room(cac
 
 
 def test_evicted_lock_gets_no_second_holder_until_the_eviction_is_old(cache, monkeypatch):
-    monkeypatch.setattr(f"{EVICTION}._LATELY_S", 600.0)
+    monkeypatch.setattr(f"{EVICTION}._RECENT_EVICTION_S", 600.0)
     second = RedisLock("/a", client=cache.url())
     assert second.acquire(timeout=PATIENCE_S).release()
     first = RedisLock("/a", client=cache.url(), lease=600).acquire(timeout=PATIENCE_S)
     cache.evict()
     with pytest.raises(ConnectionLostError):  # not None, which would say that another client has it
         second.acquire(timeout=1)
-    monkeypatch.setattr(f"{EVICTION}._LATELY_S", 0.0)
+    monkeypatch.setattr(f"{EVICTION}._RECENT_EVICTION_S", 0.0)
     assert second.acquire(timeout=PATIENCE_S).release()
     assert not first.release()
 

@@ -67,14 +67,14 @@ def sent(monkeypatch):
         "send",
         lambda self, asked, sent: (send(self, asked, sent), names.append(asked.name)),
     )
-    monkeypatch.setattr(pipeline, "_DOUBT_S", PATIENCE_S)
+    monkeypatch.setattr(pipeline, "_STOP_SENDING_AFTER_S", PATIENCE_S)
     return names
 
 
 @pytest.fixture
 def patient(monkeypatch):
     """No request is given up while a test holds it back."""
-    monkeypatch.setattr(pool, "_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(pool, "_GRACE_PERIOD_S", PATIENCE_S)
     monkeypatch.setattr("zkcoord._stores.leases.acquire.REQUEST_TIMEOUT_S", PATIENCE_S)
 
 

@@ -204,7 +204,7 @@ def test_batch_of_renewals_takes_two_round_trips_for_each_shard(cluster, monkeyp
     connection = store.connect()
     store.renew_many(connection, names, 600.0)  # connects, and loads the script
     assert grants.pop().release()
-    for node in connection._open.values():
+    for node in connection._connections.values():
         sent.append(Mock(wraps=node.send_packed_command))
         monkeypatch.setattr(node, "send_packed_command", sent[-1])
     assert {grant._lease.id for grant in grants} == store.renew_many(connection, names, 600.0)

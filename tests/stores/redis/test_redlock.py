@@ -230,7 +230,7 @@ def test_release_whose_answers_are_lost_has_worked(servers, lock, monkeypatch):
 
     def lose_first_answer(link, script, *values):
         answer = run(link, script, *values)
-        if script is redlock._DROP and link.port not in cut:
+        if script is redlock._RELEASE and link.port not in cut:
             cut.add(link.port)
             raise ConnectionResetError("cut")
         return answer

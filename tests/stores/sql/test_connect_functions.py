@@ -197,7 +197,7 @@ def test_failover_is_followed_and_logged_once(servers, was_used, caplog, monkeyp
         return SqlLock(path, client=lambda _of_this_test=was_used: SERVER.connect(PORT))
 
     global PORT, SERVER
-    monkeypatch.setattr(zkcoord_settings, "_said", set())
+    monkeypatch.setattr(zkcoord_settings, "_logged_warnings", set())
     close_connections(PATIENCE_S)
     SERVER, PORT = servers[0], servers[0].port
     locks = [lock_of("/a"), lock_of("/b")]

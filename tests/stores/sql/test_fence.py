@@ -110,7 +110,7 @@ def test_late_writer_is_refused_by_the_database(place: Place, data: Any) -> None
     stop_renewing(late)
     with place.lock(client=place.clients(), timeout=PATIENCE_S), closing(place.client()) as mine:
         late._lease.lease_began_at += 60.0  # as if it had just looked at its grant, and been paused since
-        late._hold._lost = None
+        late._hold._loss_reason = None
         run(mine, f"UPDATE {data.table} SET n = 99")
         with pytest.raises(GrantLostError):
             late.fence(mine)

@@ -59,10 +59,10 @@ def test_copy_after_a_lock_has_its_rows(file, use, has_table):
 
 
 def test_table_that_comes_after_many_locks_is_found(file):
-    for _ in range(sqlite_file._EAGER_LOOKS):
+    for _ in range(sqlite_file._EAGER_CHECKS):
         USES["lock"](f"sqlite:///{file}", lambda: None)
     run(file, TABLE, "INSERT INTO sales VALUES ('tea')")
-    USES["lock"](f"sqlite:///{file}", lambda: time.sleep(2 * sqlite_file._LOOK_S))
+    USES["lock"](f"sqlite:///{file}", lambda: time.sleep(2 * sqlite_file._CHECK_INTERVAL_S))
     assert [("tea",)] == rows_in_a_copy(file)
 
 

@@ -154,7 +154,7 @@ print(result, *connection.execute("SELECT count(*) FROM zkcoord_rows").fetchone(
 
 def test_fork_waits_for_a_running_statement_and_the_next_waits_for_the_fork(run):
     slow_fork = "os.register_at_fork(before=lambda: thread.join(0.2))"  # runs after zkcoord's hook
-    patient = "sqlite_file._WAIT_S, may_end = 600.0, lambda: sqlite_file._forks"
+    patient = "sqlite_file._FORK_WAIT_S, may_end = 600.0, lambda: sqlite_file._forks"
     assert ["closed", "2"] == run(slow_fork + CONNECT + patient + BUSY)
 
 
@@ -190,12 +190,14 @@ print(result, len(sqlite_file._connects))
 
 @pytest.mark.parametrize("client", ["url", "url for asyncio", "engine", "function", "django"])
 def test_fork_waits_for_a_connect(run, client):
-    patient = "sqlite_file._CONNECT_S, may_end = 600.0, lambda: sqlite_file._forks and not time.sleep(0.1)"
+    patient = (
+        "sqlite_file._CONNECT_WAIT_S, may_end = 600.0, lambda: sqlite_file._forks and not time.sleep(0.1)"
+    )
     assert ["closed", "0"] == run(CLIENTS[client] + CONNECTING % patient)
 
 
 def test_connect_that_does_not_end_does_not_stop_the_fork(run):
-    endless = "sqlite_file._WAIT_S, may_end = 600.0, lambda: result"
+    endless = "sqlite_file._FORK_WAIT_S, may_end = 600.0, lambda: result"
     assert ["inherited", "0"] == run(CLIENTS["url"] + CONNECTING % endless)
 
 

@@ -20,7 +20,7 @@ from zkcoord import GrantLostError, close_connections
 from zkcoord._runtime.clock import now
 from zkcoord._stores.leases.backend import WorkerGroup, WritingHold
 from zkcoord._stores.leases.connections import MAX_CONNECTIONS
-from zkcoord._stores.leases.pool import MOST
+from zkcoord._stores.leases.pool import MAX_CALLER_THREADS
 
 KINDS = ("plain", "permit", "read", "write")
 
@@ -63,7 +63,7 @@ class Site:
 @contextmanager
 def held_back(pool):
     """Keep the pool's threads busy during the block. Then only one goes on, so that all that waits is one batch."""
-    gates = [threading.Event() for _ in range(MOST)]
+    gates = [threading.Event() for _ in range(MAX_CALLER_THREADS)]
     for gate in gates:
         entered = threading.Event()
         pool.start_operation(

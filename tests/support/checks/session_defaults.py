@@ -123,7 +123,7 @@ def check_turns(lock):
         assert None is in_thread(lock.try_acquire).result(PATIENCE_S)
         assert [_LABEL] == [one.label for one in lock.queue()]
         waiters = [in_thread(turn) for _ in range(2)]
-        wait_until(lambda: 2 == sum(bool(one._place.sequence) for one in list(lock._waiting)))
+        wait_until(lambda: 2 == sum(bool(one._waiter_entry.sequence) for one in list(lock._waiting)))
     assert 3 == len({first.token, *(one.result(PATIENCE_S) for one in waiters)})
     wait_until(lambda: not lock.queue())
 

@@ -38,9 +38,9 @@ def _no_kept_connections():
 @pytest.fixture(scope="module", autouse=True)
 def _nothing_held_after_a_file():
     """Close coordinators and forget leases. They would go on asking servers that are gone, and log that."""
-    before = {one for one in list(process._open) if one.is_in_use}
+    before = {one for one in list(process._resources) if one.is_in_use}
     yield
-    for one in set(process._open) - before:
+    for one in set(process._resources) - before:
         if one.is_in_use:
             one.close(timeout=0.2)
             getattr(one, "leases", {}).clear()

@@ -23,6 +23,6 @@ def _patient_tries(request):
         if not request.node.get_closest_marker("timing") and "virtual" not in request.fixturenames:
             usual = Coordinator.try_s.fget
             patch.setattr(Coordinator, "try_s", property(wraps(usual)(lambda self: usual(self) + MORE_S)))
-            patch.setattr(acquire, "_TRY_S", acquire._TRY_S + MORE_S)
-            patch.setattr(liveness, "_PATIENCE_S", liveness._PATIENCE_S + MORE_S)
+            patch.setattr(acquire, "_TRY_TIMEOUT_S", acquire._TRY_TIMEOUT_S + MORE_S)
+            patch.setattr(liveness, "_SERVER_TIMEOUT_S", liveness._SERVER_TIMEOUT_S + MORE_S)
         yield

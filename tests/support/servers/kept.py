@@ -5,4 +5,4 @@ from zkcoord._stores.leases import server
 
 def forget_servers():
     """Drop the servers that `cached_server` keeps."""
-    server._kept.cache_clear()
+    server._server_for_key.cache_clear()

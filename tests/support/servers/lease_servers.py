@@ -96,7 +96,7 @@ def server(request: pytest.FixtureRequest, kind: str) -> Iterator[Database]:
 @pytest.fixture
 def store(server: Database, kind: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr(
-        "zkcoord._stores.leases.acquire._WAKE_S", 2.0
+        "zkcoord._stores.leases.acquire._WAKING_SERVER_TIMEOUT_S", 2.0
     )  # a silent server looks like one that wakes
     found = Store(server, kind)
     yield found

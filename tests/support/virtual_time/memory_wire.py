@@ -83,7 +83,7 @@ def lock_on_the_loop(memory, path, **options):
     tasks, lock = _OwnLoop(), AsyncMemoryLock(path, on_lost="signal", **options)
     memory._time._undo.callback(tasks.loop.close)  # when all threads have ended
     pool = lock._renewer().pool
-    if not pool._has_wires:
-        pool._has_wires = True
+    if not pool._has_loop_connections:
+        pool._has_loop_connections = True
         pool.connections.idle.append((MemoryConnection(memory, options["client"]), memory._time.now))
     return Face(tasks, lock)

@@ -170,7 +170,7 @@ class VirtualTime:
 
     def __enter__(self):
         self._local.actor = self._main
-        self._open_before = set(process._open)
+        self._open_before = set(process._resources)
         real_now = clock.now
 
         def now():
@@ -269,7 +269,7 @@ class VirtualTime:
             for _ in range(20):
                 for host in self._hosts:
                     host.paused_until = host.cut_until = -math.inf
-                for one in set(process._open) - self._open_before:
+                for one in set(process._resources) - self._open_before:
                     _forget_leases(one)
                 if len(self._actors) == 1:
                     break
@@ -277,7 +277,7 @@ class VirtualTime:
                     if actor is not self._main:
                         actor.error, actor.until = Ended(), -math.inf
                 self.wait(lambda: len(self._actors) == 1, self.now + 10.0)
-            process._open &= self._open_before  # their times mean nothing to the real clock
+            process._resources &= self._open_before  # their times mean nothing to the real clock
             self._local.actor = None
         assert len(self._actors) == 1, f"these threads do not end: {list(self._actors)[1:]}"
 

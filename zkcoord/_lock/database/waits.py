@@ -21,7 +21,9 @@ from zkcoord._runtime import clock
 MAX_WAIT_S = 30.0
 
 #: Sets PostgreSQL's timeout for this transaction, unless it has one. By default, it waits for a row forever.
-_LIMIT_WAITS = "SELECT set_config('lock_timeout', '{}ms', true) WHERE current_setting('lock_timeout') = '0'"
+_SET_POSTGRES_TIMEOUT = (
+    "SELECT set_config('lock_timeout', '{}ms', true) WHERE current_setting('lock_timeout') = '0'"
+)
 
 #: MySQL's default timeout for a row. A change of this setting outlasts the transaction, so the default is restored at
 #: the end, unless the program has changed the setting.
@@ -30,10 +32,10 @@ _IS_MYSQLS_WAIT = "SELECT 1 FROM DUAL WHERE @@innodb_lock_wait_timeout = {}"
 _SET_MYSQLS_WAIT = "SET innodb_lock_wait_timeout = {}"
 
 #: The error codes with which PostgreSQL and MySQL report that a wait for a row has timed out.
-_WAITED_IN_VAIN = "55P03", 1205
+_ROW_TIMEOUT_CODES = "55P03", 1205
 
 
-def _may_be_deadlock(kept: KeptLock) -> str:
+def _deadlock_message(kept: KeptLock) -> str:
     """Return a sentence for an error, which says why a kept lock is still held and how to avoid a deadlock."""
     return f"{kept.why_still_held}, so this may be a deadlock: {kept.transaction.deadlock_hint}"
 
@@ -41,7 +43,7 @@ def _may_be_deadlock(kept: KeptLock) -> str:
 # --- for a lock
 
 
-def _suspect(paths: Sequence[str]) -> KeptLock | None:
+def _find_suspect_lock(paths: Sequence[str]) -> KeptLock | None:
     """
     Return the lock that may block the caller's wait for these paths forever; None if there is none.
 
@@ -66,14 +68,14 @@ def remaining_wait_s(paths: Sequence[str]) -> float:
     """
     For a wait that has lasted `MAX_WAIT_S`: return the seconds until it must call this again; 0 or less = give up.
     """
-    kept = _suspect(paths)
+    kept = _find_suspect_lock(paths)
     return MAX_WAIT_S if kept is None else kept.released_at + MAX_WAIT_S - clock.now()
 
 
 def cause_of_timeout(paths: Sequence[str]) -> str:
     """Return a sentence on the hidden lock that may have blocked a wait for these paths; empty if there is none."""
-    kept = _suspect(paths)
-    return "" if kept is None else _may_be_deadlock(kept)
+    kept = _find_suspect_lock(paths)
+    return "" if kept is None else _deadlock_message(kept)
 
 
 # --- for a row. The cursors are the driver's, since programs count their queries.
@@ -96,7 +98,7 @@ class RowLockTimeout:
     def set(self, cursor: Any) -> None:
         """Limit the waits for rows to `MAX_WAIT_S`, unless the timeout differs from the database's default."""
         if self._is_postgres:
-            cursor.execute(_LIMIT_WAITS.format(round(MAX_WAIT_S * 1000)))
+            cursor.execute(_SET_POSTGRES_TIMEOUT.format(round(MAX_WAIT_S * 1000)))
         else:
             self.needs_restore = _replace_mysqls_wait(cursor, _MYSQLS_WAIT_S, round(MAX_WAIT_S))
         self.needs_set = False
@@ -124,5 +126,5 @@ def explain_wait(error: BaseException, transaction: KeepingTransaction) -> None:
     cause = error.__cause__
     # psycopg 3 has the code in ``sqlstate``, psycopg2 in ``pgcode``, and MySQL's drivers in the first argument.
     codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *(cause or error).args[:1]
-    if any(code in _WAITED_IN_VAIN for code in codes) and (kept := transaction.find_lock_without_grant()):
-        error.add_note(_may_be_deadlock(kept))
+    if any(code in _ROW_TIMEOUT_CODES for code in codes) and (kept := transaction.find_lock_without_grant()):
+        error.add_note(_deadlock_message(kept))

@@ -22,15 +22,15 @@ from zkcoord._runtime import clock
 from zkcoord._stores.leases.backend import WorkerGroup
 
 #: Seconds between two connects that check whether the server accepts more connections again.
-_PROBE_S = 2.0
+_PROBE_INTERVAL_S = 2.0
 
 #: If no connection is returned, an operation connects after a quarter of its timeout, but within these bounds
 #: in seconds.
-_LEAST_PATIENCE_S = 0.1
-_MOST_PATIENCE_S = 0.5
+_MIN_CONNECT_DELAY_S = 0.1
+_MAX_CONNECT_DELAY_S = 0.5
 
 #: The upper bound after a single failed connect, which may have been an accident.
-_FIRST_PATIENCE_S = 0.05
+_FIRST_CONNECT_DELAY_S = 0.05
 
 
 class PendingCheckout(Protocol):
@@ -55,19 +55,19 @@ class ConnectionWaiter:
     """
 
     def __init__(self, checkout: PendingCheckout) -> None:
-        self.use = checkout
+        self.checkout = checkout
         self.since: float = clock.now()
         self.allowed_s: float = checkout.deadline - self.since
         self.alarm: SimpleQueue[None] = SimpleQueue()
 
-    def note_answer(self, answered_at: float) -> None:
+    def restart_timeout(self, answered_at: float) -> None:
         """
         Restart the operation's timeout at the reply to another operation, since only the server's silence
         counts.
         """
         if answered_at > self.since:
-            self.use.progressed_at = answered_at
-            self.use.deadline = answered_at + self.allowed_s
+            self.checkout.progressed_at = answered_at
+            self.checkout.deadline = answered_at + self.allowed_s
 
     def wait(self, seconds: float) -> None:
         """Sleep for `seconds`, or until a shared connection is free."""
@@ -89,8 +89,8 @@ class ConnectionSharing:
     def __init__(self) -> None:
         self.active_until: float = -inf
         self.waiters: dict[ConnectionWaiter, None] = {}
-        self._refusal = ""  # the text of the last failed connect
-        self._most_patience_s = _FIRST_PATIENCE_S
+        self._connect_error_text = ""  # the text of the last failed connect
+        self._max_connect_delay_s = _FIRST_CONNECT_DELAY_S
         self._tried_at = -inf  # when a connect last failed, or was allowed
         self._freed_at = -inf  # when a connection was last returned to the pool
 
@@ -100,9 +100,11 @@ class ConnectionSharing:
         the error.
         """
         self._tried_at = clock.now()
-        self._refusal = refusal
-        self._most_patience_s = _MOST_PATIENCE_S if self._tried_at < self.active_until else _FIRST_PATIENCE_S
-        self.active_until = self._tried_at + 2 * _PROBE_S
+        self._connect_error_text = refusal
+        self._max_connect_delay_s = (
+            _MAX_CONNECT_DELAY_S if self._tried_at < self.active_until else _FIRST_CONNECT_DELAY_S
+        )
+        self.active_until = self._tried_at + 2 * _PROBE_INTERVAL_S
 
     def end(self) -> None:
         """End sharing, since a connect has worked."""
@@ -113,7 +115,7 @@ class ConnectionSharing:
         Add a waiter. If it joins again after a refused connect, it loses neither its position nor its time.
         """
         self.waiters[waiter] = None
-        waiter.note_answer(self._freed_at)
+        waiter.restart_timeout(self._freed_at)
 
     def is_next(self, waiter: ConnectionWaiter) -> bool:
         """
@@ -121,7 +123,7 @@ class ConnectionSharing:
         """
         return waiter is min(
             list(self.waiters),
-            key=lambda other: (other.use.worker_group is not WorkerGroup.RENEWALS, other.since),
+            key=lambda other: (other.checkout.worker_group is not WorkerGroup.RENEWALS, other.since),
         )
 
     def claim_connect(self, waiter: ConnectionWaiter, now: float) -> bool:
@@ -129,10 +131,12 @@ class ConnectionSharing:
         Return whether a waiter should try another connect. If so, record the attempt, so that the others keep
         waiting.
         """
-        delay_s = min(max(waiter.allowed_s / 4, _LEAST_PATIENCE_S), self._most_patience_s)
+        delay_s = min(max(waiter.allowed_s / 4, _MIN_CONNECT_DELAY_S), self._max_connect_delay_s)
         may_hang = now >= max(self._tried_at, self._freed_at) + delay_s
         # A renewal does not probe, since it would miss a free connection meanwhile.
-        if may_hang or (waiter.use.worker_group is WorkerGroup.CALLERS and now >= self._tried_at + _PROBE_S):
+        if may_hang or (
+            waiter.checkout.worker_group is WorkerGroup.CALLERS and now >= self._tried_at + _PROBE_INTERVAL_S
+        ):
             self._tried_at = now
             return True
         return False
@@ -141,7 +145,7 @@ class ConnectionSharing:
         """Wake the waiters and restart their timeouts, since a connection was returned to the pool."""
         self._freed_at = now
         for waiter in list(self.waiters):
-            waiter.note_answer(now)
+            waiter.restart_timeout(now)
             waiter.alarm.put(None)
 
     def add_connect_failure(self, error: Exception) -> Exception:
@@ -150,5 +154,5 @@ class ConnectionSharing:
         connect.
         """
         if type(error) is TimeoutError and clock.now() < self.active_until:
-            return TimeoutError(f"{error}; a connect failed: {self._refusal}")
+            return TimeoutError(f"{error}; a connect failed: {self._connect_error_text}")
         return error

@@ -19,23 +19,23 @@ from zkcoord._core.refusals import access_denied_error, is_closed_port
 from zkcoord._runtime import clock
 from zkcoord.errors import ConfigError, ConnectionLostError
 
-#: An `UNKNOWN` error counts as a refusal once it has come this many times, over at least `_LASTS_S` seconds.
-_TIMES = 3
-_LASTS_S = 3.0
+#: An `UNKNOWN` error counts as a refusal once it has come this many times, over at least `_MIN_REPEAT_SPAN_S` seconds.
+_MIN_REPEATS = 3
+_MIN_REPEAT_SPAN_S = 3.0
 
 #: When more different errors than this are being counted, the counts start anew.
-_MOST_COUNTED = 16
+_MAX_COUNTED_ERRORS = 16
 
 #: The attribute that `mark_never_succeeded` sets.
-_UNTRIED = "zkcoord_is_untried"
+_NEVER_SUCCEEDED_ATTRIBUTE = "zkcoord_is_untried"
 
 UNAVAILABLE_TEXT = "the server was unavailable"
 
-_REJECTS = (
+_REJECTED_TEXT = (
     "the server rejects this client: check the user, password, TLS settings, database, tables and permissions that"
     " client= connects to"
 )
-_NO_FILE = (
+_CANNOT_OPEN_FILE_TEXT = (
     "the server rejects this client: SQLite cannot open its file. Create its directory, and let this user"
     " write there"
 )
@@ -107,7 +107,7 @@ def rejection_error(error: Exception, hint: str = "") -> ConfigError:
 
     The driver's text is only a note, since the message may reach a web page.
     """
-    text = _NO_FILE if "unable to open database file" in str(error) else _REJECTS
+    text = _CANNOT_OPEN_FILE_TEXT if "unable to open database file" in str(error) else _REJECTED_TEXT
     refused = access_denied_error(f"{text}. {hint}" if hint else text, describe_error(error))
     refused.__cause__ = error
     return refused
@@ -145,7 +145,7 @@ def mark_never_succeeded(error: Exception) -> None:
 
     `UnknownErrorCounter` counts such an error even after other operations have succeeded.
     """
-    vars(error)[_UNTRIED] = True
+    vars(error)[_NEVER_SUCCEEDED_ATTRIBUTE] = True
 
 
 class UnknownErrorCounter:
@@ -166,16 +166,16 @@ class UnknownErrorCounter:
 
     def escalate_if_repeated(self, error: Exception) -> Exception:
         """Return the error, or a `ConfigError` that quotes it if it keeps coming."""
-        if self.has_succeeded and not hasattr(error, _UNTRIED):
+        if self.has_succeeded and not hasattr(error, _NEVER_SUCCEEDED_ATTRIBUTE):
             return error
-        if len(self._seen) > _MOST_COUNTED:
+        if len(self._seen) > _MAX_COUNTED_ERRORS:
             self._seen = {}
         # Remove ids and ports, which may differ between the repeats of one error.
         text = re.sub(r"[\da-f-]*\d[\da-f-]*", "", describe_error(error))
         now = clock.now()
         since, times = self._seen.get(text, (now, 0))
         self._seen[text] = since, times + 1
-        if times + 1 < _TIMES or now < since + _LASTS_S:
+        if times + 1 < _MIN_REPEATS or now < since + _MIN_REPEAT_SPAN_S:
             return error
         refused = access_denied_error(
             f"the server rejects this client again and again: {describe_error(error)}"

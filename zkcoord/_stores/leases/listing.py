@@ -57,11 +57,12 @@ def members_of(path: str, entries: Iterable[QueueEntry]) -> tuple[Member, ...]:
 def members_with_leases(path: str, entries: Sequence[QueueEntry]) -> tuple[Member, ...]:
     """Return a `Member` for each entry, with the state of its lease as `Member.client`."""
     return tuple(
-        replace(_member(path, index, entry), client=_client(entry)) for index, entry in enumerate(entries)
+        replace(_member(path, index, entry), client=_lease_state(entry))
+        for index, entry in enumerate(entries)
     )
 
 
-def _client(entry: QueueEntry) -> LeaseClient:
+def _lease_state(entry: QueueEntry) -> LeaseClient:
     """
     Return the state of a holder's lease; an empty state for a waiter.
 

@@ -25,23 +25,23 @@ _LONGEST_PAUSE_S = 0.5
 
 #: To limit the store's load, a pause lasts at least this many seconds for each waiter of the same kind in
 #: this process.
-_PAUSE_EACH_S = 0.005
+_PAUSE_PER_WAITER_S = 0.005
 
 #: A waiter near the head of the queue must not miss a free lock. So it counts at most this many waiters of
 #: its process for each waiter ahead of it, and for each path.
-_COUNTED_EACH_AHEAD = 10
+_MAX_COUNTED_PER_WAITER_AHEAD = 10
 
 #: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
 _BACKUP_POLL_S = 0.1
 
 #: Shortest and longest pause of a waiter that saves connections, in seconds, and for how long its entry is
 #: kept.
-_SHORTEST_SPARING_S = 0.2
-_LONGEST_SPARING_S = 3.0
-_SPARING_KEEP_S = 3 * _LONGEST_SPARING_S
+_MIN_DISCONNECTED_PAUSE_S = 0.2
+_MAX_DISCONNECTED_PAUSE_S = 3.0
+_DISCONNECTED_ENTRY_TTL_S = 3 * _MAX_DISCONNECTED_PAUSE_S
 
 #: An entry is kept for at least this many pauses.
-_PAUSES_KEPT = 2
+_PAUSES_PER_ENTRY_TTL = 2
 
 #: Seconds until the next request after an error.
 RETRY_PAUSE_S = 0.1
@@ -94,8 +94,8 @@ def waiter_entry_after(
     """
     if not reply.sequence:
         return previous
-    crowded_s = NEW_WAITER_ENTRY.ttl_s + _PAUSES_KEPT * _PAUSE_EACH_S * waiters
-    wanted_s = _SPARING_KEEP_S if mode is WaitMode.DISCONNECTED else crowded_s
+    crowded_s = NEW_WAITER_ENTRY.ttl_s + _PAUSES_PER_ENTRY_TTL * _PAUSE_PER_WAITER_S * waiters
+    wanted_s = _DISCONNECTED_ENTRY_TTL_S if mode is WaitMode.DISCONNECTED else crowded_s
     return WaiterEntry(reply.sequence, min(wanted_s, max(lease_s, NEW_WAITER_ENTRY.ttl_s)))
 
 
@@ -128,16 +128,16 @@ def poll_interval_s(
         answer_s: how long the reply took. A slow store is polled less often.
     """
     if mode is WaitMode.DISCONNECTED:
-        wanted_s = min(max(waited_s, _SHORTEST_SPARING_S), _LONGEST_SPARING_S)
+        wanted_s = min(max(waited_s, _MIN_DISCONNECTED_PAUSE_S), _MAX_DISCONNECTED_PAUSE_S)
     else:
-        min_pause_s = max(_PAUSE_EACH_S * _count_alike(reply, mode, waiter_counts), answer_s)
+        min_pause_s = max(_PAUSE_PER_WAITER_S * _count_similar_waiters(reply, mode, waiter_counts), answer_s)
         wanted_s = min(reply.remaining_s, max(_own_pause_s(reply, mode, waited_s), min_pause_s))
-    return min(wanted_s, waiter_entry.ttl_s / _PAUSES_KEPT)
+    return min(wanted_s, waiter_entry.ttl_s / _PAUSES_PER_ENTRY_TTL)
 
 
 def pause_after_error_s(*, saves_connections: bool) -> float:
     """Return the seconds until the next request, if the last request got no usable reply."""
-    return _SHORTEST_SPARING_S if saves_connections else RETRY_PAUSE_S
+    return _MIN_DISCONNECTED_PAUSE_S if saves_connections else RETRY_PAUSE_S
 
 
 def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:
@@ -148,7 +148,7 @@ def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:
     return min(grown_s, _BACKUP_POLL_S) if reply.is_next else grown_s
 
 
-def _count_alike(reply: BusyReply, mode: WaitMode, waiter_counts: WaiterCounts) -> int:
+def _count_similar_waiters(reply: BusyReply, mode: WaitMode, waiter_counts: WaiterCounts) -> int:
     """
     Return how many waiters of this process lengthen this waiter's pause. First waiters count only other first
     waiters.
@@ -156,5 +156,7 @@ def _count_alike(reply: BusyReply, mode: WaitMode, waiter_counts: WaiterCounts) 
     if reply.is_next:
         return waiter_counts.first
     if mode is WaitMode.POLLING and reply.waiters_ahead:
-        return min(waiter_counts.others, _COUNTED_EACH_AHEAD * reply.waiters_ahead * waiter_counts.paths)
+        return min(
+            waiter_counts.others, _MAX_COUNTED_PER_WAITER_AHEAD * reply.waiters_ahead * waiter_counts.paths
+        )
     return waiter_counts.others

@@ -18,15 +18,19 @@ from zkcoord._runtime import clock, process
 from zkcoord._stores.leases.backend import WorkerGroup
 
 #: Longest time between two reconnects, in seconds.
-_LONGEST_S = 0.5
+_MAX_RECONNECT_INTERVAL_S = 0.5
 
 #: That time is also at most this share of the time that a request has left, by the kind of request. A renewal
 #: is repeated at that interval.
-_SHARE = {WorkerGroup.CALLERS: 1 / 4, WorkerGroup.RENEWALS: 1 / 8, WorkerGroup.RETRIES: 1 / 8}
+_RECONNECT_INTERVAL_SHARE = {
+    WorkerGroup.CALLERS: 1 / 4,
+    WorkerGroup.RENEWALS: 1 / 8,
+    WorkerGroup.RETRIES: 1 / 8,
+}
 
 #: After this many releases have reconnected in vain within a second, further releases are treated like other
 #: requests.
-_RELEASES = 3
+_MAX_RELEASE_RECONNECTS = 3
 
 
 class ReadOnlyReconnectPolicy:
@@ -37,7 +41,9 @@ class ReadOnlyReconnectPolicy:
     def __init__(self) -> None:
         self._confirmed_at = -inf  # when a new connection was last refused
         self._tried_at = -inf  # that time, or when a request has begun to reconnect since then
-        self._releases = deque([-inf] * _RELEASES, _RELEASES)  # when releases were refused on new connections
+        self._releases = deque(
+            [-inf] * _MAX_RELEASE_RECONNECTS, _MAX_RELEASE_RECONNECTS
+        )  # when releases were refused on new connections
         self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
 
     def should_keep_connection(
@@ -59,7 +65,7 @@ class ReadOnlyReconnectPolicy:
             return True
         if is_release and now >= releases[0] + 1.0:
             return False
-        interval_s = min(_LONGEST_S, (ends_at - now) * _SHARE[worker_group])
+        interval_s = min(_MAX_RECONNECT_INTERVAL_S, (ends_at - now) * _RECONNECT_INTERVAL_SHARE[worker_group])
         # If the last reconnect has confirmed nothing for an interval, it has probably found a new primary.
         if now < min(self._tried_at, self._confirmed_at + interval_s) + interval_s:
             return True

@@ -65,7 +65,7 @@ class MemoryParticipantBackend:
             return _save(
                 connection.store,
                 name,
-                text_before + _made(connection.store, name, entry, span_us) + PARTICIPANTS_END,
+                text_before + _prepare_edit(connection.store, name, entry, span_us) + PARTICIPANTS_END,
                 span_us,
             )
 
@@ -87,7 +87,7 @@ class MemoryParticipantBackend:
             text = snapshot.text
             for edit in edits:
                 if snapshot.owner == SHARED_OWNER and edit.old in text:
-                    text = text.replace(edit.old, _made(connection.store, name, edit, span_us))
+                    text = text.replace(edit.old, _prepare_edit(connection.store, name, edit, span_us))
             if text == snapshot.text:
                 return snapshot
             _notify(connection.store, notified)
@@ -150,7 +150,7 @@ def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
     )
 
 
-def _made(store: MemoryStore, name: str, edit: ParticipantEdit, span_us: int) -> str:
+def _prepare_edit(store: MemoryStore, name: str, edit: ParticipantEdit, span_us: int) -> str:
     """
     Store or delete the member's description as an edit says. Return the edit's new text, with its
     placeholders filled.

@@ -18,7 +18,7 @@ from zkcoord._runtime import clock
 from zkcoord._stores.leases.backend import describe_error, do_nothing
 from zkcoord._stores.redis.settings import Address
 
-_SLOTS = 16384
+_SLOT_COUNT = 16384
 
 #: Matches a redirect. Depending on its version, redis-py has the kind in the class of the error, or in its
 #: text.
@@ -26,10 +26,10 @@ _REDIRECT = re.compile(r"(?i).*?(?P<kind>moved|ask)(Error:)? \d+ (?P<host>\S*):(
 
 #: The maximum number of nodes that one command is sent to. During a failover, two nodes may point at each
 #: other.
-_HOPS = 4
+_MAX_HOPS = 4
 
 #: Seconds for which other threads wait for the one thread that tries a suspect.
-_PROBE_S = 0.25
+_PROBE_WAIT_S = 0.25
 
 
 class ClusterNodes:
@@ -91,7 +91,7 @@ class ClusterNodes:
                 address in self.suspects
                 and (probe := self._probes.setdefault(address, own_probe)) is not own_probe
             ):
-                if clock.now() >= probe[0] + _PROBE_S:
+                if clock.now() >= probe[0] + _PROBE_WAIT_S:
                     raise ConnectionError("the node of the cluster that has the lock does not answer")
                 clock.sleep(0.01)
             yield
@@ -115,7 +115,7 @@ class ClusterConnection:
     """
 
     zkcoord_batch: object = None
-    _has_asked_for_slots = False
+    _has_requested_slots = False
 
     def __init__(
         self,
@@ -132,19 +132,19 @@ class ClusterConnection:
         self._connect = connect
         self._errors = redis.exceptions
         # The node of `first`, which gets the commands for slots whose node is unknown.
-        self._home = address
-        own_id = self._tell("MYID")
+        self._default_node = address
+        own_id = self._cluster_command("MYID")
         # Learn all nodes now, for the time when this node is gone.
-        for _, _, *servers in self._tell("SLOTS") or ():
+        for _, _, *servers in self._cluster_command("SLOTS") or ():
             for host, port, *node_details in servers:
                 node_address = nodes.add(host.decode() if host else first.host, port)
                 if own_id in node_details:
-                    self._home = node_address
+                    self._default_node = node_address
                     nodes.aliases[address] = node_address
-        nodes.suspects.difference_update((address, self._home))
-        self._open = {self._home: first}  # the open connections by address
+        nodes.suspects.difference_update((address, self._default_node))
+        self._connections = {self._default_node: first}  # the open connections by address
 
-    def _tell(self, subcommand: str) -> Any:
+    def _cluster_command(self, subcommand: str) -> Any:
         """Send a CLUSTER command to the current node, and return its reply; None if the node refuses it."""
         self.current.send_command("CLUSTER", subcommand)
         with suppress(self._errors.ResponseError):  # a proxy, or a user with few rights
@@ -155,21 +155,21 @@ class ClusterConnection:
         """Yield a connection to each node that has slots. A proxy stands for all of them."""
         reported_addresses = {
             (host.decode() if host else self.current.host, port)
-            for _, _, (host, port, *_), *_ in self._tell("SLOTS") or ()
+            for _, _, (host, port, *_), *_ in self._cluster_command("SLOTS") or ()
         }
         if not reported_addresses:
             yield self.current
         for reported_address in reported_addresses:
             address = self._nodes.add(*reported_address)
-            if address not in self._open:
-                self._open[address] = self._connect(address)
-            self.current = self._open[address]
+            if address not in self._connections:
+                self._connections[address] = self._connect(address)
+            self.current = self._connections[address]
             yield self.current
 
     def load_slots(self) -> None:
         """Read which node has each slot, unless all are known. Otherwise, each slot would cost a redirect."""
-        if len(self._nodes.owners) < _SLOTS:
-            for first, last, (host, port, *_), *_ in self._tell("SLOTS") or ():
+        if len(self._nodes.owners) < _SLOT_COUNT:
+            for first, last, (host, port, *_), *_ in self._cluster_command("SLOTS") or ():
                 address = self._nodes.add(host.decode() if host else self.current.host, port)
                 self._nodes.owners |= dict.fromkeys(range(first, last + 1), address)
 
@@ -195,13 +195,13 @@ class ClusterConnection:
         address = nodes.owners.get(slot)
         is_migrating = False
         if slot not in nodes.owners or address in nodes.suspects:
-            address = nodes.preferred_node() if self._home in nodes.suspects else self._home
-        for _ in range(_HOPS):
+            address = nodes.preferred_node() if self._default_node in nodes.suspects else self._default_node
+        for _ in range(_MAX_HOPS):
             try:
                 with nodes.using(address):
-                    if address not in self._open:
-                        self._open[address] = self._connect(address)
-                    node = self._open[address]
+                    if address not in self._connections:
+                        self._connections[address] = self._connect(address)
+                    node = self._connections[address]
                     self.current = node
                     if is_migrating:
                         node.send_command("ASKING")
@@ -222,22 +222,22 @@ class ClusterConnection:
                 address = nodes.add(redirect["host"] or self.current.host, int(redirect["port"]))
                 is_migrating = redirect["kind"].lower() == "ask"
                 if not is_migrating:
-                    self._note_moved(slot, address)
+                    self._record_moved(slot, address)
             except self._errors.ConnectionError, self._errors.TimeoutError:
                 nodes.mark_failed(address)
-                self._open.pop(address, None)  # redis-py has closed it
+                self._connections.pop(address, None)  # redis-py has closed it
                 raise
         raise ConnectionError("the nodes of the cluster disagree on which of them has the lock")
 
-    def _note_moved(self, slot: int, address: Address) -> None:
+    def _record_moved(self, slot: int, address: Address) -> None:
         """
         Record a slot's new node after a MOVED redirect.
 
         The first time that this happens in a batch, read all slots: many more redirects would follow, each
         with a round trip of its own.
         """
-        if self.zkcoord_batch is not None and not self._has_asked_for_slots:
-            self._has_asked_for_slots = True
+        if self.zkcoord_batch is not None and not self._has_requested_slots:
+            self._has_requested_slots = True
             self.load_slots()
         self._nodes.owners[slot] = address
 
@@ -254,14 +254,14 @@ class ClusterConnection:
             for node, parts in packets.items():
                 self.current = node
                 node.send_packed_command([b"".join(parts)], check_health=False)
-            return [self._read_answer(node) for node, _ in commands]
+            return [self._read_reply(node) for node, _ in commands]
         except self._errors.ConnectionError, self._errors.TimeoutError:
-            for address, node in self._open.items():
+            for address, node in self._connections.items():
                 if node is self.current:
                     self._nodes.mark_failed(address)
             raise
 
-    def _read_answer(self, node: Any) -> Any:
+    def _read_reply(self, node: Any) -> Any:
         """Read a node's next reply. An error reply is returned, not raised."""
         self.current = node
         try:
@@ -270,10 +270,10 @@ class ClusterConnection:
             return error
 
     def disconnect(self) -> None:
-        for connection in self._open.values():
+        for connection in self._connections.values():
             connection.disconnect()
 
 
 def slot_of(key: str) -> int:
     """Return the hash slot of a key that has a hash tag, which is the part in braces."""
-    return crc_hqx(key.partition("{")[2].partition("}")[0].encode(), 0) % _SLOTS
+    return crc_hqx(key.partition("{")[2].partition("}")[0].encode(), 0) % _SLOT_COUNT

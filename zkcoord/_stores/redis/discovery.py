@@ -25,7 +25,7 @@ _TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
 _copies: WeakKeyDictionary[Any, tuple[str, Any]] = WeakKeyDictionary()
 
 #: When each copy last named a master.
-_answered_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+_replied_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 
 
 def with_own_sentinels(pool: Any) -> Any:
@@ -54,34 +54,34 @@ class _Sentinels:
     """Replaces the user's ``Sentinel``, whose clients it lists anew for each search. Thread-safe."""
 
     def __init__(self, users_sentinel: Any) -> None:
-        self._theirs = users_sentinel
+        self._users_sentinel = users_sentinel
 
     @property
     def sentinels(self) -> list[Any]:
         """The copies of the user's clients, beginning with the copy that has last named a master."""
-        copies = map(self._copy_of, [*self._theirs.sentinels])
-        return sorted(copies, key=lambda client: _answered_at.get(client, float("-inf")), reverse=True)
+        copies = map(self._copy_of, [*self._users_sentinel.sentinels])
+        return sorted(copies, key=lambda client: _replied_at.get(client, float("-inf")), reverse=True)
 
     def discover_master(self, service_name: str) -> Address:
         """Ask the sentinels for the master's address, and remember which sentinel has replied."""
-        search = self._search()
+        search = self._new_sentinel()
         master: Address = search.discover_master(service_name)
-        _answered_at[search.sentinels[0]] = clock.now()
+        _replied_at[search.sentinels[0]] = clock.now()
         return master
 
     def discover_slaves(self, service_name: str) -> Any:
-        return self._search().discover_slaves(service_name)
+        return self._new_sentinel().discover_slaves(service_name)
 
     def _copy_of(self, client: Any) -> Any:
         """Return the copy of one of the user's clients; a new one if its settings have changed."""
         key = settings_of(client).key
         cached = _copies.get(client)
         if cached is None or cached[0] != key:
-            cached = key, _copy(client, self._theirs.sentinel_kwargs)
+            cached = key, _copy_client(client, self._users_sentinel.sentinel_kwargs)
             _copies[client] = cached
         return cached[1]
 
-    def _search(self) -> Any:
+    def _new_sentinel(self) -> Any:
         """
         Return a new ``Sentinel`` of redis-py with the copies, for one search.
 
@@ -90,15 +90,15 @@ class _Sentinels:
         """
         import redis
 
-        ip = getattr(self._theirs, "_force_master_ip", None)
+        ip = getattr(self._users_sentinel, "_force_master_ip", None)
         search = redis.Sentinel(
-            [], self._theirs.min_other_sentinels, **({"force_master_ip": ip} if ip else {})
+            [], self._users_sentinel.min_other_sentinels, **({"force_master_ip": ip} if ip else {})
         )
         search.sentinels = self.sentinels
         return search
 
 
-def _copy(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
+def _copy_client(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
     """
     Return a client for threads with the settings of the user's `client` of one sentinel.
 

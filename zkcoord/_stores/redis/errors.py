@@ -23,17 +23,17 @@ _CODES = {
     ErrorKind.OUTAGE: "READONLY MASTERDOWN NOREPLICAS CLUSTERDOWN TRYAGAIN BUSY MOVED ASK ReadOnlyError MasterDownError"
     " ClusterDownError TryAgainError MovedError AskError OOM OutOfMemoryError MISCONF",
 }
-_VERDICTS = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
+_KINDS_BY_CODE = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
 
 # These errors are known only by their text, since they have only the code ERR, or come from TLS.
-_NO_RIGHT = re.compile("executing the script can't|ACL failure in script")
+_NO_PERMISSION = re.compile("executing the script can't|ACL failure in script")
 _REFUSED = re.compile(
     "DB index is out of range|without any password configured|Client names cannot|unknown command"
     "|SELECT is not allowed|certificate verify failed|No cipher can be selected"
     "|WRONG_VERSION_NUMBER|ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERT|PROTOCOL)|PEM lib|KEY_VALUES|NO_CERTIFICATE"
 )
 #: Errors that pass by themselves, and so count as an outage.
-_PASSES = re.compile("(?i)max number of clients|max concurrent|too many connections|try again")
+_TRANSIENT = re.compile("(?i)max number of clients|max concurrent|too many connections|try again")
 
 
 def classify(error: Exception) -> ErrorKind:
@@ -46,14 +46,16 @@ def classify(error: Exception) -> ErrorKind:
     class_names = [kind.__name__ for kind in type(error).__mro__]
     text = describe_error(error)
     for code in (*class_names, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
-        if code in _VERDICTS:
-            return _VERDICTS[code]
-    if _NO_RIGHT.search(text):
+        if code in _KINDS_BY_CODE:
+            return _KINDS_BY_CODE[code]
+    if _NO_PERMISSION.search(text):
         return ErrorKind.NO_PERMISSION
     if _REFUSED.search(text):
         return ErrorKind.REFUSED
     return (
-        ErrorKind.UNKNOWN if "ResponseError" in class_names and not _PASSES.search(text) else ErrorKind.OUTAGE
+        ErrorKind.UNKNOWN
+        if "ResponseError" in class_names and not _TRANSIENT.search(text)
+        else ErrorKind.OUTAGE
     )
 
 

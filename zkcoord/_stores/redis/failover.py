@@ -21,15 +21,15 @@ from zkcoord._runtime.callbacks import CallbackExecutor
 from zkcoord._stores.redis.settings import Address
 
 #: While requests are sent, the sentinels are asked for the master at least this often, in seconds.
-_ASK_EVERY_S = 1.0
+_LOOKUP_INTERVAL_S = 1.0
 
 #: A renewal reuses a lookup that is at most this many seconds old. Many renewals may be due at once.
 _FRESH_S = 0.05
 
 #: A renewal waits for the sentinels for at most this many seconds.
-_WAIT_S = 0.5
+_MAX_WAIT_S = 0.5
 #: It also waits for at most this share of its own timeout.
-_WAIT_SHARE = 1 / 4
+_MAX_WAIT_SHARE = 1 / 4
 
 
 class MasterWatch:
@@ -38,9 +38,9 @@ class MasterWatch:
     def __init__(self) -> None:
         self._thread = CallbackExecutor("zkcoord-lease-sentinel", 1)
         self._master: Address | None = None
-        self._asked_at = float("-inf")  # when the last lookup began
-        self._answered = threading.Event()  # is set unless a lookup is running
-        self._answered.set()
+        self._lookup_started_at = float("-inf")  # when the last lookup began
+        self._lookup_done = threading.Event()  # is set unless a lookup is running
+        self._lookup_done.set()
 
     def attach(self, connection: Any) -> None:
         """Watch a connection that was just made, to the master that the sentinels have just named."""
@@ -55,23 +55,25 @@ class MasterWatch:
 
         Starts a lookup if one is due, but does not wait for it.
         """
-        if clock.now() >= self._asked_at + _ASK_EVERY_S:
-            self._ask()
+        if clock.now() >= self._lookup_started_at + _LOOKUP_INTERVAL_S:
+            self._start_lookup()
         if (connection.host, connection.port) != self._master:
             raise ConnectionError("the sentinels have named another master")
 
     def refresh(self, allowed_s: float) -> None:
         """Start a lookup unless the last one is fresh, and wait briefly for it. The renewal has `allowed_s`."""
-        if clock.now() >= self._asked_at + _FRESH_S:
-            self._ask()
-        self._answered.wait(self._asked_at + min(_WAIT_S, allowed_s * _WAIT_SHARE) - clock.now())
+        if clock.now() >= self._lookup_started_at + _FRESH_S:
+            self._start_lookup()
+        self._lookup_done.wait(
+            self._lookup_started_at + min(_MAX_WAIT_S, allowed_s * _MAX_WAIT_SHARE) - clock.now()
+        )
 
-    def _ask(self) -> None:
+    def _start_lookup(self) -> None:
         """Start a lookup on the background thread, unless one is running."""
-        if self._answered.is_set():
-            self._asked_at = clock.now()
+        if self._lookup_done.is_set():
+            self._lookup_started_at = clock.now()
             answered = threading.Event()
-            self._answered = answered
+            self._lookup_done = answered
             is_started = False
             try:
                 with suppress(RuntimeError):  # the system has no thread left

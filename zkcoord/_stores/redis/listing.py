@@ -25,7 +25,7 @@ type _Request = tuple[list[str], list[str | int]]
 
 # Reads records. KEYS: the hash of records of each lock. ARGV: for each lock, a count and then that many
 # paths. A lock's reply has the value of each of its paths, or nil.
-_RECORDS = """
+_READ_RECORDS = """
 local found, at = {}, 1
 for i = 1, #KEYS do
   found[i] = redis.call('hmget', KEYS[i], unpack(ARGV, at + 1, at + ARGV[at]))
@@ -40,7 +40,7 @@ return found
 # 2. The holder, and then each waiter that has not expired, as (id, data, token, sequence number, remaining
 #    ms).
 # 3. For a semaphore or read/write lock, (id, description) of each holder and waiter.
-_QUEUES = f"""
+_READ_QUEUES = f"""
 local time = redis.call('time')
 local now, found = time[1] * 1000000 + time[2], {{}}
 for at = 1, #KEYS, 5 do
@@ -67,7 +67,7 @@ return found
 # Reads reservations. ARGV has a count for each lock, which says how it uses the next KEYS. For 0, one key is
 # a hash to read. Otherwise, the script counts how many of that many keys exist. A lock's reply is the
 # server's clock in µs, and the hash's fields and values or that number.
-_PLACES = """
+_READ_RESERVATIONS = """
 local time, found, at = redis.call('time'), {}, 1
 for i, count in ipairs(ARGV) do
   local hash = count == '0' and redis.call('hgetall', KEYS[at])
@@ -82,9 +82,9 @@ def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) ->
     """Return the raw values of records by path, without missing ones."""
 
     def request(name: str, keys: list[str]) -> _Request:
-        return [_of_kind(keys[0], "records")], [len(paths_by_lock[name]), *paths_by_lock[name]]
+        return [_key_of_kind(keys[0], "records")], [len(paths_by_lock[name]), *paths_by_lock[name]]
 
-    replies = _run_for_each(connection, _RECORDS, [*paths_by_lock], request)
+    replies = _run_for_each(connection, _READ_RECORDS, [*paths_by_lock], request)
     return {
         path: value
         for name, values in replies.items()
@@ -112,7 +112,7 @@ def read_reservations(
         ]
         return script_keys, [len(kinds)]
 
-    replies = _run_for_each(connection, _PLACES, [*queue_locks, *others], request)
+    replies = _run_for_each(connection, _READ_RESERVATIONS, [*queue_locks, *others], request)
     words = [word for queue_lock in queue_locks for word in replies[queue_lock][1]]
     values = {path.decode(): value for path, value in zip(words[::2], words[1::2], strict=True)}
     now_us = min((replies[queue_lock][0] for queue_lock in queue_locks), default=0)
@@ -124,7 +124,7 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
 
     def request(name: str, keys: list[str]) -> _Request:
         lock, last_token, _, queue_key, waiters = keys
-        return [lock, last_token, queue_key, waiters, _of_kind(lock, "members")], []
+        return [lock, last_token, queue_key, waiters, _key_of_kind(lock, "members")], []
 
     return {
         name: LockListing(
@@ -141,11 +141,13 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
             now_us,
             {owner.decode(): data for owner, data in descriptions},
         )
-        for name, (now_us, queue, descriptions) in _run_for_each(connection, _QUEUES, names, request).items()
+        for name, (now_us, queue, descriptions) in _run_for_each(
+            connection, _READ_QUEUES, names, request
+        ).items()
     }
 
 
-def _of_kind(lock_key: str, kind: str) -> str:
+def _key_of_kind(lock_key: str, kind: str) -> str:
     """Return a lock's key of another kind, given its own key. Here, `kind` lacks its colon."""
     return lock_key.replace("zkcoord:", f"zkcoord:{kind}:", 1)
 

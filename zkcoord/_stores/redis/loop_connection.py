@@ -25,7 +25,7 @@ from zkcoord._runtime.signals import is_from_handler
 from zkcoord._stores.leases.backend import LeaseCommand
 
 #: What a non-blocking socket raises if no data has arrived.
-_WOULD_WAIT = (BlockingIOError, ssl.SSLWantReadError)
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError)
 
 
 class ScriptRequest(Protocol):
@@ -58,7 +58,7 @@ def loop_connection_of(
 class RedisLoopConnection:
     """A connection that an event loop has borrowed. No method waits. For one thread at a time."""
 
-    _reader: _SocketWatcher | None = None  # None outside a loan
+    _watcher: _SocketWatcher | None = None  # None outside a loan
 
     def __init__(self, connection: Any, call_of: Callable[[Any, LeaseCommand], ScriptRequest]) -> None:
         # Imported here, since an import for each reply is slow.
@@ -81,16 +81,16 @@ class RedisLoopConnection:
         """
         if (eviction := self._connection.zkcoord_eviction) is not None and eviction.is_refusing:
             return False  # on this path, each refusal for lack of memory would cost the connection
-        watcher = _readers.get(self._socket)
+        watcher = _watchers.get(self._socket)
         if watcher is None or watcher.loop is not loop:
             try:
                 watcher = _SocketWatcher(loop, self._socket)
-                _readers[self._socket] = watcher
+                _watchers[self._socket] = watcher
             except (NotImplementedError, OSError) as error:  # an unusual loop, or no file descriptor is left
                 if is_from_handler(error):
                     raise
                 return False
-        self._reader = watcher
+        self._watcher = watcher
         watcher.on_readable = on_readable
         self._socket.settimeout(0.0)
         return True
@@ -125,7 +125,7 @@ class RedisLoopConnection:
             except self._errors.NoScriptError:
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
-                if isinstance(error.__context__, _WOULD_WAIT):
+                if isinstance(error.__context__, _WOULD_BLOCK):
                     return None
                 raise
             else:
@@ -134,7 +134,7 @@ class RedisLoopConnection:
 
     def close(self) -> None:
         """End the loan, and make the socket block again. Safe to call twice, or on a broken connection."""
-        watcher, self._reader = self._reader, None
+        watcher, self._watcher = self._watcher, None
         if watcher is not None:
             watcher.on_readable = None
             if self._socket.fileno() >= 0:  # else redis-py has closed it
@@ -179,4 +179,4 @@ class _SocketWatcher:
 
 
 #: The newest watcher of each socket.
-_readers = weakref.WeakValueDictionary[socket.socket, _SocketWatcher]()
+_watchers = weakref.WeakValueDictionary[socket.socket, _SocketWatcher]()

@@ -37,7 +37,7 @@ from zkcoord._stores.redis.eviction import with_memory_check
 # The start of the scripts, which reads the lock's key and the clock. `answer` returns a *snapshot* as one
 # string, which a client reads much faster than a list: 1 if the list was written or else 0, the server's
 # clock in µs, a space, and the value of the lock's key.
-_READ = """
+_READ_PRELUDE = """
 local lock, last_token, members = unpack(KEYS)
 local time = redis.call('time')
 local now, held = time[1] * 1000000 + time[2], redis.call('get', lock)
@@ -46,7 +46,7 @@ local function answer(is_changed) return is_changed .. digits(now) .. ' ' .. (he
 """
 # The start of the scripts that write. ARGV[1] is the span in µs. `fill` replaces the placeholders in a new
 # entry. `save` stores the list, and returns the snapshot; it never shortens the lifetime of the keys.
-_WRITE = f"""{_READ}
+_WRITE_PRELUDE = f"""{_READ_PRELUDE}
 local is_roster, token = held and string.sub(held, 1, 32) == '{SHARED_OWNER}', nil
 local function fill(text)
   if string.find(text, '{TOKEN_PLACEHOLDER}', 1, true) then
@@ -68,7 +68,7 @@ end
 # with its cost.
 #
 # The reply is a snapshot. If a `Reservation` uses the path, that has `RESERVED_OWNER` as the value.
-_JOIN = with_memory_check(f"""{_WRITE}
+_JOIN = with_memory_check(f"""{_WRITE_PRELUDE}
 local _, me, entry, data, match, head, most = unpack(ARGV)
 local function has_room()
   local sum = 0
@@ -101,7 +101,7 @@ for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pc
 # A Redis that is full refuses a command that may need memory only if the script has not written yet. So the
 # script begins with an empty HDEL, and holders keep their leases. An edit leaves the list about as long as it
 # was.
-_SWAP = f"""{_WRITE}
+_APPLY_EDITS = f"""{_WRITE_PRELUDE}
 local is_changed = false
 redis.call('hdel', members, '')
 for i = 2, is_roster and #ARGV - 1 or 0, 4 do
@@ -116,15 +116,15 @@ if not is_changed then return answer('0') end
 {_NOTIFY}
 return save()
 """
-LEASING_SCRIPTS.add(_SWAP)
+LEASING_SCRIPTS.add(_APPLY_EDITS)
 #: Only reads. It has no ARGV, and the reply is a snapshot.
-_SNAPSHOT = f"{_READ} return answer('0')"
+_SNAPSHOT = f"{_READ_PRELUDE} return answer('0')"
 # Deletes the list and the descriptions if the lock's key is exactly ARGV[1]. The reply is 1 if it was, else
 # 0.
 #
 # The last token is deleted, too, since the next token will be the clock. But a token that is ahead of the
 # clock is kept, for as long as a plain lock would keep it.
-_CLOSE = f"""{_READ}
+_DELETE_IF_UNCHANGED = f"""{_READ_PRELUDE}
 if held ~= ARGV[1] then return 0 end
 if tonumber(redis.call('get', last_token) or 0) < now then
   redis.call('del', lock, members, last_token)
@@ -164,7 +164,7 @@ class RedisParticipantBackend:
         """
         costs = [word for pair in condition.costs.items() for word in pair]
         values = span_us, entry.owner, entry.new, entry.data, match, header, condition.max_cost, *costs
-        return _snapshot(_run(connection, _JOIN, name, *values))
+        return _parse_snapshot(_run(connection, _JOIN, name, *values))
 
     def apply_edits(
         self,
@@ -180,18 +180,20 @@ class RedisParticipantBackend:
         If any edit applies, notify the waiters in `notified`, which has tokens by id.
         """
         words = [word for edit in edits for word in edit]
-        return _snapshot(_run(connection, _SWAP, name, span_us, *words, _lines(connection, notified)))
+        return _parse_snapshot(
+            _run(connection, _APPLY_EDITS, name, span_us, *words, _notification_lines(connection, notified))
+        )
 
     def max_edits(self, connection: Any) -> int:
         return 256  # the server serves nobody else while a script runs
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:
         """Return what the path has now, with the server's time."""
-        return _snapshot(_run(connection, _SNAPSHOT, name))
+        return _parse_snapshot(_run(connection, _SNAPSHOT, name))
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         """Delete the list and all descriptions if the list is exactly `text`. Return whether it was."""
-        return bool(_run(connection, _CLOSE, name, SHARED_OWNER + text))
+        return bool(_run(connection, _DELETE_IF_UNCHANGED, name, SHARED_OWNER + text))
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
         """Return the descriptions of members by id. A missing description is empty."""
@@ -199,17 +201,17 @@ class RedisParticipantBackend:
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
         """Send each waiter in `tokens` its id and token, if its process listens."""
-        _run(connection, _NOTIFY, name, _lines(connection, tokens))
+        _run(connection, _NOTIFY, name, _notification_lines(connection, tokens))
 
 
-def _lines(connection: Any, notified: Mapping[str, int]) -> str:
+def _notification_lines(connection: Any, notified: Mapping[str, int]) -> str:
     """Return the argument for `_NOTIFY` that sends each waiter its id and token."""
     return "\n".join(
         f"{namespace(connection)}wake:{owner[:CHANNEL_CHARS]} {owner} {notified[owner]}" for owner in notified
     )
 
 
-def _snapshot(reply: bytes) -> ParticipantsSnapshot:
+def _parse_snapshot(reply: bytes) -> ParticipantsSnapshot:
     """Parse a snapshot that a script has returned."""
     flag_and_time, _, lock_value = reply.decode(errors="replace").partition(" ")
     return ParticipantsSnapshot(

@@ -20,10 +20,10 @@ from zkcoord._runtime.settings import check_servers
 from zkcoord._runtime.urls import ESCAPE_HINT, NEXT_SENTINEL
 from zkcoord.errors import ConfigError
 
-_PORT = 26379
+_DEFAULT_PORT = 26379
 
 #: The options that name the master.
-_NAMES = ("master_name", "service_name", "sentinelMasterId")
+_MASTER_NAME_OPTIONS = ("master_name", "service_name", "sentinelMasterId")
 
 _URL = re.compile(
     r"(\w+)\+sentinel://(?:(?P<login>[^/?#]*)@)?(?P<hosts>[^/?#]*)(?P<path>[^?#]*)"
@@ -32,7 +32,7 @@ _URL = re.compile(
 _HOST = re.compile(r"(?:\[(?P<ipv6>[\da-fA-F:.]+)\]|(?P<host>[\w.-]+))(?::(?P<port>\d{1,5}))?")
 
 #: The example that error messages show.
-_FORM = "redis+sentinel://host1:26379,host2:26379/mymaster/0"
+_EXAMPLE_URL = "redis+sentinel://host1:26379,host2:26379/mymaster/0"
 
 
 class SentinelUrl(NamedTuple):
@@ -77,9 +77,9 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         if url_match is None or "@" in url_match["path"] + (url_match["fragment"] or "") + re.sub(
             "=[^&]*", "", url_match["query"] or ""
         ):
-            raise ConfigError(f"client is not a URL of Sentinel such as {_FORM}: {ESCAPE_HINT}")
+            raise ConfigError(f"client is not a URL of Sentinel such as {_EXAMPLE_URL}: {ESCAPE_HINT}")
         _, login, hosts, path, query, fragment = url_match.groups("")
-        sentinels += map(_address, hosts.split(","))
+        sentinels += map(_parse_address, hosts.split(","))
         options.update(parse_qsl(query))
         words = [unquote(word) for word in path.split("/") if word]
         if words and words[-1].isdecimal():
@@ -87,16 +87,17 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         logins.add(login)
         names.update(words, [unquote(fragment)])
     check_servers("client", len(sentinels))
-    names.update(options.pop(name, "") for name in _NAMES)
+    names.update(options.pop(name, "") for name in _MASTER_NAME_OPTIONS)
     names.discard("")
     logins.discard("")
     if len(names) != 1:
         raise ConfigError(
-            f"a URL of Sentinel must name one master, not {len(names)}: as in {_FORM}, or with ?master_name=mymaster"
+            f"a URL of Sentinel must name one master, not {len(names)}: as in {_EXAMPLE_URL},"
+            " or with ?master_name=mymaster"
         )
     if len(logins) > 1 or len(databases) > 1:
         raise ConfigError(
-            f"the URLs of the sentinels have different passwords or databases: write one, as {_FORM}"
+            f"the URLs of the sentinels have different passwords or databases: write one, as {_EXAMPLE_URL}"
         )
     sentinel_options = {
         name.removeprefix("sentinel_"): options.pop(name)
@@ -149,9 +150,9 @@ def no_master_error(pool: Any) -> Exception:
     return outage
 
 
-def _address(text: str) -> tuple[str, int]:
+def _parse_address(text: str) -> tuple[str, int]:
     """Parse a sentinel's host and optional port. Raises `ConfigError` if they are invalid."""
     host_match = _HOST.fullmatch(text)
-    if host_match is None or not 0 < int(host_match["port"] or _PORT) < 65536:
-        raise ConfigError(f"the host or port of a sentinel is invalid: write {_FORM}; {ESCAPE_HINT}")
-    return host_match["ipv6"] or host_match["host"], int(host_match["port"] or _PORT)
+    if host_match is None or not 0 < int(host_match["port"] or _DEFAULT_PORT) < 65536:
+        raise ConfigError(f"the host or port of a sentinel is invalid: write {_EXAMPLE_URL}; {ESCAPE_HINT}")
+    return host_match["ipv6"] or host_match["host"], int(host_match["port"] or _DEFAULT_PORT)

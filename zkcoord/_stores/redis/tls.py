@@ -8,7 +8,7 @@ from zkcoord._stores.redis.settings import Address
 from zkcoord.errors import ConfigError
 
 #: The timeout for each reply, in seconds.
-_ANSWER_S = 1.0
+_REPLY_TIMEOUT_S = 1.0
 
 
 def check_tls(address: Address, uses_tls: bool, error: Exception) -> None:
@@ -20,8 +20,8 @@ def check_tls(address: Address, uses_tls: bool, error: Exception) -> None:
     symptoms = "(?i)timeout|timed out|ssl" if uses_tls else "(?i)reset|closed|broken pipe"
     if (
         re.search(symptoms, str(error))
-        and _answers(address, not uses_tls)
-        and not _answers(address, uses_tls)
+        and _replies(address, not uses_tls)
+        and not _replies(address, uses_tls)
     ):
         remedy = (
             "has no TLS: use redis://, or its port for TLS"
@@ -31,10 +31,10 @@ def check_tls(address: Address, uses_tls: bool, error: Exception) -> None:
         raise ConfigError(f"this port of the Redis server {remedy}") from error
 
 
-def _answers(address: Address, with_tls: bool) -> bool:
+def _replies(address: Address, with_tls: bool) -> bool:
     """Return whether the port begins a TLS handshake or, without `with_tls`, replies to a plain PING."""
     try:
-        with socket.create_connection(address, _ANSWER_S) as connection:
+        with socket.create_connection(address, _REPLY_TIMEOUT_S) as connection:
             if not with_tls:
                 connection.sendall(b"PING\r\n")
                 return connection.recv(1) in (b"+", b"-")

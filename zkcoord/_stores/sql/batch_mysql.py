@@ -30,7 +30,7 @@ _PROBE = "SELECT count(*) INTO @zkcoord FROM zkcoord_locks WHERE name = %(name)s
 
 #: A message that fails after this many seconds has probably waited for the table, and so would the remaining
 #: statements.
-_WAITED_S = 0.9
+_TABLE_WAIT_S = 0.9
 
 type Answer = BufferedResult | RunAloneError | None
 
@@ -51,7 +51,7 @@ def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]
             _send(session, remaining, answers)
         except Exception as error:
             if is_locked(error):
-                blocked_count = 1 if clock.now() < began + _WAITED_S else len(statements) - len(answers)
+                blocked_count = 1 if clock.now() < began + _TABLE_WAIT_S else len(statements) - len(answers)
                 answers += [RunAloneError() for _ in range(blocked_count)]
             elif classify(error) is ErrorKind.OUTAGE:
                 raise

@@ -41,11 +41,11 @@ _APPEND = (
 _END = "SELECT current_setting('zkcoord.answers')"
 _END_AS_NOTICE = "DO $$ BEGIN RAISE INFO 'zkcoord%', current_setting('zkcoord.answers'); END $$"
 
-_VALUE = re.compile(r"%\((\w+)\)s")
+_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 _TYPES = {int: "bigint", float: "double precision"}
 
 #: Most statements that one session prepares for batches.
-_MOST_PREPARED = 64
+_MAX_PREPARED = 64
 
 
 def send_batch(
@@ -88,10 +88,10 @@ def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResu
 def _rows_of_each(session: SqlSession, statements: list[Statement]) -> list[list[Any]]:
     """Run the statements as one message, and return a list of rows for each statement."""
     session.replan_if_due(len(statements))
-    statements = [(_for_batch(session, text, values), values) for text, values in statements]
+    statements = [(_batch_text(session, text, values), values) for text, values in statements]
     run = _run_on_bridge if hasattr(session.raw, "bridged_dialect") else _run_on_cursor
     answers = run(session, statements).removeprefix(",")
-    rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_values)
+    rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_row_values)
     return rows
 
 
@@ -130,7 +130,7 @@ def _literal(value: object) -> str:
     return f"CAST('{value!r}' AS {_TYPES[type(value)]})"
 
 
-def _for_batch(session: SqlSession, text: str, values: dict[str, Any]) -> str:
+def _batch_text(session: SqlSession, text: str, values: dict[str, Any]) -> str:
     """
     Return the text by which a batch runs a statement, and appends its rows to the setting.
 
@@ -142,23 +142,23 @@ def _for_batch(session: SqlSession, text: str, values: dict[str, Any]) -> str:
         return query
     key = text, *map(type, values.values())
     if key not in session.prepared:
-        if len(session.prepared) >= _MOST_PREPARED:
+        if len(session.prepared) >= _MAX_PREPARED:
             return query
         name = f"zkcoord_{os.urandom(6).hex()}"
-        names = list(dict.fromkeys(_VALUE.findall(query)))
+        names = list(dict.fromkeys(_PLACEHOLDER.findall(query)))
         types = [_TYPES.get(type(values[value]), "unknown") for value in names]
-        numbered = _VALUE.sub(lambda value: f"${names.index(value[1]) + 1}", query)
-        session.rows(f"PREPARE {name} {_listed(types)} AS {numbered}")
-        session.prepared[key] = f"EXECUTE {name} {_listed([f'%({value})s' for value in names])}"
+        numbered = _PLACEHOLDER.sub(lambda value: f"${names.index(value[1]) + 1}", query)
+        session.rows(f"PREPARE {name} {_in_parentheses(types)} AS {numbered}")
+        session.prepared[key] = f"EXECUTE {name} {_in_parentheses([f'%({value})s' for value in names])}"
     return session.prepared[key]
 
 
-def _listed(words: list[str]) -> str:
+def _in_parentheses(words: list[str]) -> str:
     """Return the words as a list in parentheses; empty if there are none."""
     return f"({', '.join(words)})" if words else ""
 
 
-def _values(columns: list[tuple[str, Any]]) -> list[Any]:
+def _row_values(columns: list[tuple[str, Any]]) -> list[Any]:
     """Convert a JSON object, which is one row, to the list of its values."""
     return [value for _, value in columns]
 

@@ -23,13 +23,13 @@ from zkcoord._stores.sql.engines import connect_from_engine
 type Answer = tuple[int, list[Any], int]
 
 #: The name of the thread that runs the event loop.
-_THREAD = "zkcoord-lease-driver"
+_THREAD_NAME = "zkcoord-lease-driver"
 
 #: Longest wait for a connection to close, in seconds.
-_CLOSE_S = 1.0
+_CLOSE_TIMEOUT_S = 1.0
 
 #: Most statements that one connection of asyncpg keeps prepared.
-_MOST_PREPARED = 100
+_MAX_PREPARED = 100
 
 #: PostgreSQL would guess the type of a parameter from its neighbours: an integer for the 0.5 in ``1000 * $1``.
 _TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", bool: "::boolean"}
@@ -39,7 +39,7 @@ _TYPES = {str: "::text", int: "::bigint", float: "::float8", bytes: "::bytea", b
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 #: A lock that is held while a loop starts. Each process has its own, so that no child inherits a held lock.
-_starting: dict[int, threading.Lock] = {}
+_start_locks: dict[int, threading.Lock] = {}
 
 
 class AsyncioBridge:
@@ -69,7 +69,7 @@ class AsyncioBridge:
         self._adapted = self._wait(self._spawn(self._connect, engine))
         self.driver_connection: Any = self._adapted.driver_connection
         # The payloads of notifications; None ends `listen`.
-        self._heard: SimpleQueue[str | None] = SimpleQueue()
+        self._payloads: SimpleQueue[str | None] = SimpleQueue()
 
     def cursor(self) -> BridgeCursor:
         """Return a cursor, as in DB-API."""
@@ -93,12 +93,12 @@ class AsyncioBridge:
         Yields "" as soon as it listens, and after each `LISTEN_TIMEOUT_S` without a notification. Raises
         `ConnectionError` once the connection is closed or aborted.
         """
-        self._wait(self.driver_connection.add_listener(channel, lambda *event: self._heard.put(event[-1])))
+        self._wait(self.driver_connection.add_listener(channel, lambda *event: self._payloads.put(event[-1])))
         payload: str | None = ""
         while payload is not None and not self.driver_connection.is_closed():
             yield payload
             try:
-                payload = self._heard.get(timeout=LISTEN_TIMEOUT_S)
+                payload = self._payloads.get(timeout=LISTEN_TIMEOUT_S)
             except Empty:
                 payload = ""
         raise ConnectionError("the connection was closed")
@@ -111,13 +111,13 @@ class AsyncioBridge:
             shut_down_socket(self.driver_connection.fileno())
             return
         self._call.cancel()
-        self._heard.put(None)
+        self._payloads.put(None)
 
     def close(self) -> None:
         """Close the connection, even if the network is unresponsive."""
         closing = asyncio.run_coroutine_threadsafe(self._close(), self._loop)
-        if threading.current_thread().name != _THREAD:  # a finalizer can run on any thread
-            closing.result(_CLOSE_S)
+        if threading.current_thread().name != _THREAD_NAME:  # a finalizer can run on any thread
+            closing.result(_CLOSE_TIMEOUT_S)
 
     def _wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """
@@ -164,7 +164,7 @@ class AsyncioBridge:
         if (statement := self._prepared.pop(text, None)) is None:
             statement = await self.driver_connection.prepare(text, name=f"zkcoord_{os.urandom(6).hex()}")
         self._prepared[text] = statement
-        if len(self._prepared) > _MOST_PREPARED:
+        if len(self._prepared) > _MAX_PREPARED:
             del self._prepared[next(iter(self._prepared))]  # asyncpg then closes it on the server
         return statement
 
@@ -219,10 +219,10 @@ class BridgeCursor:
 
 def _loop() -> asyncio.AbstractEventLoop:
     """Return this process's event loop for drivers, and start its thread at the first call."""
-    with _starting.setdefault(process.pid, threading.Lock()):
+    with _start_locks.setdefault(process.pid, threading.Lock()):
         if process.pid not in _loops:
             loop = asyncio.SelectorEventLoop()  # psycopg cannot use the default one of Windows
-            if not process.start(threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True)):
+            if not process.start(threading.Thread(target=loop.run_forever, name=_THREAD_NAME, daemon=True)):
                 loop.close()
                 raise RuntimeError("the process is exiting")
             _loops[process.pid] = loop

@@ -28,7 +28,7 @@ from weakref import WeakSet
 from zkcoord._runtime import green, signals
 from zkcoord._stores.leases.dead_hosts import DEAD_HOST_TIMEOUT_S, has_tcp_user_timeout, is_unacknowledged
 
-_FOR_ASYNCPG = (
+_ASYNCPG_HINT = (
     "give asyncpg a shorter timeout, with connect_args={'timeout': 2} for an engine, or ?timeout=2 if the client is a"
     " URL; with several hosts, give the locks a postgresql+psycopg:// URL instead"
 )
@@ -104,7 +104,7 @@ def _set_limit(connection: Any, limit_ms: int) -> None:
 
 def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a driver's keyword arguments with ``tcp_user_timeout``, unless the user may have set a timeout."""
-    if not _has_user_timeout(driver):
+    if not _supports_tcp_user_timeout(driver):
         return options
     setting_names = _libpq_settings(driver, options)
     if setting_names.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
@@ -121,7 +121,7 @@ def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     """
     set_options = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
-        return "" if "timeout" in set_options else _FOR_ASYNCPG
+        return "" if "timeout" in set_options else _ASYNCPG_HINT
     if driver == "pymysql" or "sqlite" in driver:  # PyMySQL's default is 10 s
         return ""
     names = set_options.keys() if "mysql" in driver.lower() else _libpq_settings(driver, set_options)
@@ -162,13 +162,13 @@ def _libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
     names = {name for name, value in options.items() if value is not None} - {"service"}
     if service := options.get("service") or os.environ.get("PGSERVICE"):
         # psycopg 3 times a connect itself, and does not read the file for that.
-        names |= _of_service(service) - ({"connect_timeout"} if driver == "psycopg" else set())
+        names |= _service_settings(service) - ({"connect_timeout"} if driver == "psycopg" else set())
     if os.environ.get("PGCONNECT_TIMEOUT"):
         names.add("connect_timeout")
     return names
 
 
-def _of_service(service: str) -> set[str]:
+def _service_settings(service: str) -> set[str]:
     """
     Return the names of the settings of a service in ``pg_service.conf``; only ``service`` if it is not found.
     """
@@ -192,7 +192,7 @@ def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
             yield line.partition("=")[0]
 
 
-def _has_user_timeout(driver: str) -> bool:
+def _supports_tcp_user_timeout(driver: str) -> bool:
     """
     Whether ``tcp_user_timeout`` works here. It would fail each connect with libpq 11, or on a kernel without
     it.

@@ -9,7 +9,7 @@ from typing import Any
 from zkcoord._stores.sql.sources import dependencies_of
 
 #: The drivers' options that choose a server, database or schema, each with its usual spelling.
-_CHOOSING = {
+_DESTINATION_OPTIONS = {
     **{name: name for name in "host hostaddr port unix_socket service user dsn conninfo".split()},
     **{name: name for name in "options server_settings init_command read_default_file".split()},
     **dict.fromkeys(("database", "dbname", "db"), "database"),
@@ -43,7 +43,11 @@ def destination_of(engine: Any) -> object:
                 options["database"] = dependency[0]  # the absolute path
     else:
         creator_dependencies = dependencies_of(creator)
-    chosen = {_CHOOSING[name]: str(value) for name, value in options.items() if name in _CHOOSING and value}
+    chosen = {
+        _DESTINATION_OPTIONS[name]: str(value)
+        for name, value in options.items()
+        if name in _DESTINATION_OPTIONS and value
+    }
     events = engine.pool.dispatch
     listeners = [*engine.dialect.dispatch.do_connect, *events.connect, *events.checkout]
     dialect_name = "mysql" if engine.name == "mariadb" else engine.name

@@ -153,7 +153,7 @@ _SQLITE = {
 }
 
 #: The kind of each code in the tables above.
-_VERDICTS = {
+_KIND_BY_CODE = {
     code: verdict
     for table in (_POSTGRES, _MYSQL, _PROXYSQL, _SQLITE)
     for verdict, codes in table.items()
@@ -200,7 +200,7 @@ _CANNOT_CONNECT = "08001"  # sqlclient_unable_to_establish_sqlconnection
 _CONNECT_REJECTED = "08004"  # sqlserver_rejected_establishment_of_sqlconnection
 
 #: The classes and the number that poolers use for all their errors.
-_VAGUE = (
+_POOLER_CODES = (
     "08",  # connection_exception
     "58",  # system_error
     "XX",  # internal_error
@@ -211,10 +211,10 @@ _VAGUE = (
 _READ_ONLY_ENGINE = re.compile(r"\(errno: 165\b")
 
 #: MySQL's drivers give these numbers to errors of their own, whose names begin with CR_.
-_OF_CLIENTS = re.compile(r"0|2\d\d\d")
+_MYSQL_CLIENT_CODE = re.compile(r"0|2\d\d\d")
 
 # Texts that mean a wrong login or setting. PyMySQL needs the module cryptography to send a password.
-_REFUSED = re.compile(
+_REFUSED_TEXT = re.compile(
     "authentication failed|no password supplied|pg_hba.conf|not permitted to log in|permission denied"
     "|'cryptography' package is required|invalid (connection option|\\w+ value)|connection info string"
     "|(database|role) .* does not exist|no such (database|user)|Tenant or user not found"
@@ -234,12 +234,12 @@ _REFUSED = re.compile(
 )
 
 #: Captures a message that libpq passes on from a server, which stands after the severity and two spaces.
-_OF_SERVER = re.compile(r"[^\s:]+ ?: {2}(.+)", re.DOTALL)
+_SERVER_MESSAGE = re.compile(r"[^\s:]+ ?: {2}(.+)", re.DOTALL)
 
 #: A lack of memory or disk space at a login, which has no code, or under a general code, such as MySQL's "cannot
 #: create table". These are the operating system's words, and PostgreSQL's for "memory" in its languages.
 #: The numbers are ENOMEM, ENOSPC and EDQUOT.
-_EXHAUSTED = re.compile(
+_EXHAUSTED_TEXT = re.compile(
     r"(?i)no space left|disk quota exceeded|disk (is )?full|(errno|errcode|error):? (12|28|122)\b"
     "|out of (shared )?memory|cannot allocate memory"
     "|(Speicher|Memory) aufgebraucht|memoria .*(agotada|esaurita)|mémoire .*épuisée|slut på .*minne"
@@ -247,11 +247,11 @@ _EXHAUSTED = re.compile(
     "|(melebihi|kehabisan) memori|brak pamięci|sem memória|yetersiz bellek|memory yetersiz|記憶體(不足|用盡)"
 )
 
-_STARTING = re.compile("starting up|not yet accepting connections")
+_STARTING_TEXT = re.compile("starting up|not yet accepting connections")
 
 #: Texts of temporary errors, in the words of PostgreSQL and its poolers: starting, stopping, recovering,
 #: full, or waiting for a server.
-_PASSES = re.compile(
+_TEMPORARY_TEXT = re.compile(
     r"(?i)database system|not currently accepting|shutting down|terminating connection|too many|slots are reserved"
     r"|no more connections|max\w* ?(client|conn)|time.?out|timed.out|try again|retry|crashed|are down|is paused"
     r"|(cannot|could ?n.t|failed to|unable to) (connect|create|get)|connect failed|login has been failing"
@@ -300,20 +300,24 @@ def classify(error: Exception) -> ErrorKind:
     errors = [exception for exception in (error, error.__cause__) if exception is not None]
     code = next(filter(None, map(code_of, errors)), "")
     text = "\n".join(map(describe_error, errors))
-    kind = _VERDICTS.get(code) or (len(code) == 5 and _VERDICTS.get(code[:2])) or ErrorKind.UNKNOWN
+    kind = _KIND_BY_CODE.get(code) or (len(code) == 5 and _KIND_BY_CODE.get(code[:2])) or ErrorKind.UNKNOWN
     if kind is not ErrorKind.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
         return kind
-    if _EXHAUSTED.search(text) or refuses_writes(error):
+    if _EXHAUSTED_TEXT.search(text) or refuses_writes(error):
         return ErrorKind.OUTAGE
-    if _REFUSED.search(text):
+    if _REFUSED_TEXT.search(text):
         return ErrorKind.REFUSED
-    if _STARTING.search(text):
+    if _STARTING_TEXT.search(text):
         return ErrorKind.STARTING
-    server_message = _OF_SERVER.search(text)
-    has_replied = server_message or (code and code != _CANNOT_CONNECT and not _OF_CLIENTS.fullmatch(code))
+    server_message = _SERVER_MESSAGE.search(text)
+    has_replied = server_message or (
+        code and code != _CANNOT_CONNECT and not _MYSQL_CLIENT_CODE.fullmatch(code)
+    )
     # A code that is not listed says more than its text, unless it is one that poolers use for all their errors.
-    is_vague = not code or code[:2] in _VAGUE or code in _VAGUE
-    if has_replied and not (is_vague and _PASSES.search(server_message[1] if server_message else text)):
+    is_vague = not code or code[:2] in _POOLER_CODES or code in _POOLER_CODES
+    if has_replied and not (
+        is_vague and _TEMPORARY_TEXT.search(server_message[1] if server_message else text)
+    ):
         return ErrorKind.UNKNOWN
     return ErrorKind.OUTAGE
 

@@ -45,9 +45,15 @@ from zkcoord.errors import ConfigError
 type Marks = Sequence[object]
 
 _REMEDY = "pass a URL, or functools.partial(connect, dsn)"
-_MOVED = f"the function{{}} now connects to another database than before, so a lock could get two holders: {_REMEDY}"
-_IN_LOOP = f"the function{{}} reads a loop variable that has changed since, so a lock could get two holders: {_REMEDY}"
-_DOUBT = (
+_OTHER_DATABASE_TEXT = (
+    f"the function{{}} now connects to another database than before,"
+    f" so a lock could get two holders: {_REMEDY}"
+)
+_LOOP_VARIABLE_TEXT = (
+    f"the function{{}} reads a loop variable that has changed since,"
+    f" so a lock could get two holders: {_REMEDY}"
+)
+_CHANGED_WARNING = (
     "a variable of the function{} has changed, and its locks follow that. After a failover or with a new password,"
     f" this is right. If it names another database, a lock can get two holders: {_REMEDY}"
 )
@@ -77,13 +83,15 @@ class _FunctionHistory:
     loop_variables: frozenset[int] = frozenset()
 
 
-_made: WeakKeyDictionary[CodeType, _FunctionHistory] = WeakKeyDictionary()
+_histories: WeakKeyDictionary[CodeType, _FunctionHistory] = WeakKeyDictionary()
 
 #: The fingerprints of each function when a lock first got it.
-_first_marks: WeakKeyDictionary[FunctionType, Marks] = WeakKeyDictionary()
+_first_fingerprints: WeakKeyDictionary[FunctionType, Marks] = WeakKeyDictionary()
 
 #: For each tuple of fingerprints, the living functions that had it when a lock got them, by their ids.
-_alike: WeakValueDictionary[object, WeakValueDictionary[int, FunctionType]] = WeakValueDictionary()
+_functions_by_fingerprints: WeakValueDictionary[object, WeakValueDictionary[int, FunctionType]] = (
+    WeakValueDictionary()
+)
 
 
 class ConnectFunction:
@@ -97,13 +105,15 @@ class ConnectFunction:
 
     def __init__(self, function: Any, dependencies: list[Any], fingerprints: Marks) -> None:
         self._function = function
-        self._uses = dependencies
-        self._marks = fingerprints
-        self._place: DatabaseLocation | None = None  # that of the last connection that passed `check`
-        self._alike = _alike.get(fingerprints) or _alike.setdefault(fingerprints, WeakValueDictionary())
+        self._dependencies = dependencies
+        self._fingerprints = fingerprints
+        self._location: DatabaseLocation | None = None  # that of the last connection that passed `check`
+        self._equal_functions = _functions_by_fingerprints.get(
+            fingerprints
+        ) or _functions_by_fingerprints.setdefault(fingerprints, WeakValueDictionary())
         if type(function) is FunctionType:
-            _note(function, fingerprints)
-            self._alike[id(function)] = function
+            _record_function(function, fingerprints)
+            self._equal_functions[id(function)] = function
 
     def connect(self, key: object) -> tuple[Any, Any]:
         """
@@ -113,10 +123,14 @@ class ConnectFunction:
         first. `key` identifies the client's settings, so that `connect_from_function` checks them only once.
         """
         own_function = self._function
-        if changed := _changed(self._marks, _marks_of(own_function)):
-            candidates = (reference() for reference in self._alike.valuerefs())
+        if changed := _changed_indexes(self._fingerprints, _fingerprints_of(own_function)):
+            candidates = (reference() for reference in self._equal_functions.valuerefs())
             if unchanged_function := next(
-                (candidate for candidate in candidates if candidate and _marks_of(candidate) == self._marks),
+                (
+                    candidate
+                    for candidate in candidates
+                    if candidate and _fingerprints_of(candidate) == self._fingerprints
+                ),
                 None,
             ):
                 try:
@@ -137,48 +151,51 @@ class ConnectFunction:
         `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. A change that may be a
         failover only logs a warning.
         """
-        previous = self._place
-        location = _place_of(connection)
+        previous = self._location
+        location = _location_of(connection)
         dependencies = copy_dependencies(function)
-        changed = _changed(self._marks, [*map(fingerprint, dependencies)])
+        changed = _changed_indexes(self._fingerprints, [*map(fingerprint, dependencies)])
         if previous is not None and (
             location.database != previous.database or (changed and location.schemas != previous.schemas)
         ):
-            raise ConfigError(_MOVED.format(_where(function)))
+            raise ConfigError(_OTHER_DATABASE_TEXT.format(_source_position(function)))
         if changed and location != previous:
             if changed & _loop_variables(function):
-                raise ConfigError(_IN_LOOP.format(_where(function)))
+                raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
             if previous is None and any(
-                _brings_in(self._uses[index], dependencies[index], location) for index in changed
+                _newly_names_database(self._dependencies[index], dependencies[index], location)
+                for index in changed
             ):
-                raise ConfigError(_MOVED.format(_where(function)))
-            warn_once("settings.doubtful", "client", _DOUBT.format(_where(function)))
-        self._place = location
+                raise ConfigError(_OTHER_DATABASE_TEXT.format(_source_position(function)))
+            warn_once("settings.doubtful", "client", _CHANGED_WARNING.format(_source_position(function)))
+        self._location = location
 
 
-def _note(function: FunctionType, fingerprints: Marks) -> None:
+def _record_function(function: FunctionType, fingerprints: Marks) -> None:
     """
     Record that a lock has got this function, and learn the loop variables of the function's code.
 
     Raises `ConfigError` if a loop variable has changed since a lock first got this function. A function can
     come here again, since a job reads its client at each run, and so does a lock after a fork.
     """
-    first_fingerprints = _first_marks.setdefault(function, fingerprints)
-    history = _made.get(function.__code__) or _made.setdefault(
+    first_fingerprints = _first_fingerprints.setdefault(function, fingerprints)
+    history = _histories.get(function.__code__) or _histories.setdefault(
         function.__code__, _FunctionHistory(ref(function))
     )
     if first_fingerprints is not fingerprints:
-        if _changed(first_fingerprints, fingerprints) & history.loop_variables:
-            raise ConfigError(_IN_LOOP.format(_where(function)))
+        if _changed_indexes(first_fingerprints, fingerprints) & history.loop_variables:
+            raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
         return
     earlier_function = history.newest()
     history.newest = ref(function)
     if (
         earlier_function is not None
-        and _first_marks[earlier_function] != fingerprints
+        and _first_fingerprints[earlier_function] != fingerprints
         and _share_a_scope(earlier_function, function)
     ):
-        history.loop_variables |= _changed(_first_marks[earlier_function], _marks_of(earlier_function))
+        history.loop_variables |= _changed_indexes(
+            _first_fingerprints[earlier_function], _fingerprints_of(earlier_function)
+        )
 
 
 def _share_a_scope(function: FunctionType, other: FunctionType) -> bool:
@@ -199,16 +216,16 @@ def _share_a_scope(function: FunctionType, other: FunctionType) -> bool:
 
 def _loop_variables(function: Any) -> frozenset[int]:
     """Return the indexes of the function's dependencies that are known to be loop variables."""
-    history = _made.get(function.__code__) if type(function) is FunctionType else None
+    history = _histories.get(function.__code__) if type(function) is FunctionType else None
     return frozenset() if history is None else history.loop_variables
 
 
-def _marks_of(function: Any) -> Marks:
+def _fingerprints_of(function: Any) -> Marks:
     """Return the fingerprints that the function's dependencies have now."""
     return tuple(map(fingerprint, copy_dependencies(function)))
 
 
-def _changed(old: Marks, new: Marks) -> set[int]:
+def _changed_indexes(old: Marks, new: Marks) -> set[int]:
     """Return the indexes at which two sequences of fingerprints differ."""
     return {
         index
@@ -217,7 +234,7 @@ def _changed(old: Marks, new: Marks) -> set[int]:
     }
 
 
-def _brings_in(old: object, new: object, location: DatabaseLocation) -> bool:
+def _newly_names_database(old: object, new: object, location: DatabaseLocation) -> bool:
     """
     Return whether a setting's new value names the location's database or file, and its old value did not.
 
@@ -230,12 +247,12 @@ def _brings_in(old: object, new: object, location: DatabaseLocation) -> bool:
     ]
     return any(
         re.search(name, new_text) and not re.search(name, old_text)
-        for old_text, new_text in _texts(old, new)
+        for old_text, new_text in _text_pairs(old, new)
         for name in patterns
     )
 
 
-def _texts(old: Any, new: Any) -> Iterator[tuple[str, str]]:
+def _text_pairs(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """
     Yield the old and the new text of a setting, or of each item of a dictionary, unless the old text is
     empty.
@@ -247,7 +264,7 @@ def _texts(old: Any, new: Any) -> Iterator[tuple[str, str]]:
             yield old_text, new_text
 
 
-def _place_of(connection: Any) -> DatabaseLocation:
+def _location_of(connection: Any) -> DatabaseLocation:
     """Return the location of a `SqlSession` or `SqliteFile`. Its server is None if that is unknown."""
     if not isinstance(connection, SqlSession):
         return DatabaseLocation(None, connection.path, "")
@@ -258,7 +275,7 @@ def _place_of(connection: Any) -> DatabaseLocation:
     return DatabaseLocation(server, connection.database, connection.schemas)
 
 
-def _where(function: Any) -> str:
+def _source_position(function: Any) -> str:
     """Return " at FILE:LINE" for a message about the function; empty if it has no Python code."""
     code = getattr(getattr(function, "func", function), "__code__", None)
     return "" if code is None else f" at {os.path.basename(code.co_filename)}:{code.co_firstlineno}"

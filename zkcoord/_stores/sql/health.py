@@ -21,7 +21,7 @@ from zkcoord._stores.sql.session import POOLER_FULL_HINT, SqlSession
 from zkcoord._stores.sql.tables import TABLES, prefixed
 
 #: For each privilege, a statement that needs it, and touches no row.
-_TRIALS = {
+_PRIVILEGE_PROBES = {
     "SELECT": "SELECT name FROM {table} WHERE 1 = 0",
     "INSERT": "INSERT INTO {table} SELECT * FROM {table} WHERE 1 = 0",
     "UPDATE": "UPDATE {table} SET data = '' WHERE 1 = 0",
@@ -30,7 +30,7 @@ _TRIALS = {
 
 #: Returns one row: whether the session is read-only, three settings, the number of replicas, the maximum and
 #: the present number of connections, and how many of zkcoord's tables are unlogged.
-_OF_POSTGRES = """SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on' AS is_read_only,
+_POSTGRES_STATUS = """SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on' AS is_read_only,
  current_setting('fsync') AS fsync, current_setting('synchronous_commit') AS synchronous_commit,
  current_setting('synchronous_standby_names') AS standbys, (SELECT count(*) FROM pg_stat_replication) AS replicas,
  current_setting('max_connections') AS most, (SELECT sum(numbackends) FROM pg_stat_database) AS used,
@@ -46,10 +46,10 @@ _READ_ONLY_SWITCHES = (
 #: hangs.
 _DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
-_FORGETS = "after a crash, the database can forget locks and finished runs of jobs"
+_DATA_LOSS_TEXT = "after a crash, the database can forget locks and finished runs of jobs"
 
 #: Share of the server's connections above which they count as nearly used up.
-_FULL = 0.8
+_NEARLY_FULL_SHARE = 0.8
 
 #: A disk with less free space counts as full: SQLite copies each page that it changes to a journal.
 _JOURNAL_BYTES = 32 * 1024
@@ -63,19 +63,19 @@ def check_health(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     """Yield the findings about the server's settings, and then about this user's privileges."""
     if not isinstance(connection, SqlSession):
         yield Finding("note", "server", "SQLite excludes only the processes of one machine, on a local disk")
-        yield from _of_sqlite(connection)
+        yield from _check_sqlite(connection)
     elif connection.is_postgres:
-        yield from _of_postgres(connection)
+        yield from _check_postgres(connection)
     else:
-        yield from _of_mysql(connection)
-    yield from _check_rights(connection, backend)
+        yield from _check_mysql(connection)
+    yield from _check_privileges(connection, backend)
 
 
-def _of_sqlite(connection: Any) -> Iterator[Finding]:
+def _check_sqlite(connection: Any) -> Iterator[Finding]:
     """Yield a finding if SQLite may be unable to write its file, for lack of permissions or of space."""
     file = ""
     journal = ""
-    with signals.ignoring_errors():  # `_check_rights` reports a file that is locked or damaged
+    with signals.ignoring_errors():  # `_check_privileges` reports a file that is locked or damaged
         file = connection.execute("PRAGMA database_list").fetchone()[2]
         (journal,) = connection.execute("PRAGMA journal_mode").fetchone()
     # In this mode, each write creates a journal next to the file.
@@ -110,10 +110,10 @@ def _free_bytes(directory: str) -> int | None:
     return free if disk.total > 0 else None
 
 
-def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
+def _check_postgres(connection: SqlSession) -> Iterator[Finding]:
     """Yield the findings about PostgreSQL: its role, standbys, persistence, pooler and connections."""
     ((is_read_only, fsync, synchronous_commit, standby_names, replicas, max_connections, used, unlogged),) = (
-        connection.rows(prefixed(_OF_POSTGRES, prefix_of(connection)))
+        connection.rows(prefixed(_POSTGRES_STATUS, prefix_of(connection)))
     )
     if is_read_only:
         yield Finding(
@@ -129,7 +129,7 @@ def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
         remedies += ["set synchronous_commit = on"]
     if unlogged:
         remedies += ["make zkcoord's tables LOGGED"]
-    yield _persistence(remedies)
+    yield _persistence_finding(remedies)
     if replicas and (not standby_names or synchronous_commit in ("off", "local")):
         yield Finding(
             "note",
@@ -146,7 +146,7 @@ def _of_postgres(connection: SqlSession) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "pooler", "none: a release wakes the next waiter")
-    yield _connections(int(used or 0), int(max_connections))
+    yield _connections_finding(int(used or 0), int(max_connections))
 
 
 def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
@@ -175,7 +175,7 @@ def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
         yield Finding("note", "writes", text)
 
 
-def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
+def _check_mysql(connection: SqlSession) -> Iterator[Finding]:
     """Yield the findings about MySQL or MariaDB: its role, persistence, Galera, proxy and connections."""
     ((is_read_only, flush, max_connections, session_id),) = connection.rows(
         "SELECT @@read_only, @@innodb_flush_log_at_trx_commit, @@max_connections, connection_id()"
@@ -189,7 +189,7 @@ def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
     if switches := [name for name, value in connection.rows(_READ_ONLY_SWITCHES) if value == "ON"]:
         text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
         yield Finding("fault", "writes", text)
-    yield _persistence(["set innodb_flush_log_at_trx_commit = 1"] if int(flush) in (0, 2) else [])
+    yield _persistence_finding(["set innodb_flush_log_at_trx_commit = 1"] if int(flush) in (0, 2) else [])
     if any(value == "ON" for _, value in connection.rows("SHOW VARIABLES WHERE Variable_name = 'wsrep_on'")):
         text = (
             "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"
@@ -204,22 +204,22 @@ def _of_mysql(connection: SqlSession) -> Iterator[Finding]:
     else:
         yield Finding("ok", "pooler", "none was noticed")
     if used := connection.rows("SHOW GLOBAL STATUS WHERE Variable_name = 'Threads_connected'"):
-        yield _connections(int(used[0][1]), int(max_connections))
+        yield _connections_finding(int(used[0][1]), int(max_connections))
     else:
         yield Finding("note", "connections", "not checked: the server does not report Threads_connected")
 
 
-def _persistence(remedies: list[str]) -> Finding:
+def _persistence_finding(remedies: list[str]) -> Finding:
     """Return the finding about persistence: a warning if there are settings to change, and else "ok"."""
     if remedies:
-        return Finding("warning", "persistence", f"{_FORGETS}: {', '.join(remedies)}")
+        return Finding("warning", "persistence", f"{_DATA_LOSS_TEXT}: {', '.join(remedies)}")
     return Finding("ok", "persistence", "each commit is written to disk")
 
 
-def _connections(used: int, max_connections: int) -> Finding:
+def _connections_finding(used: int, max_connections: int) -> Finding:
     """Return the finding about the server's connections: a warning if nearly all are in use."""
     text = f"{used} of {max_connections} are in use"
-    if used > _FULL * max_connections:
+    if used > _NEARLY_FULL_SHARE * max_connections:
         return Finding("warning", "connections", f"{text}; a holder that cannot reconnect loses its lock")
     return Finding("ok", "connections", text)
 
@@ -239,7 +239,7 @@ def _may_create_in_mysql(connection: SqlSession, table: str) -> bool:
     return True
 
 
-def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
+def _check_privileges(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     """
     Yield one finding on whether this user may read and write zkcoord's tables, and create those that are
     missing.
@@ -247,7 +247,7 @@ def _check_rights(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
     denied = []
     missing = []
     for table in (prefixed(table, prefix_of(connection)) for table in TABLES):
-        for privilege, statement in _TRIALS.items():
+        for privilege, statement in _PRIVILEGE_PROBES.items():
             try:
                 connection.cursor().execute(statement.format(table=table))
             except Exception as error:

@@ -16,12 +16,12 @@ from zkcoord._lock.records import StoredRecord
 from zkcoord._lock.reservation_records import RecordsSnapshot
 from zkcoord._stores.leases.backend import SHARED_OWNER, LockListing, QueueEntry, unescape_bytes
 from zkcoord._stores.leases.participant_backend import owners_in
-from zkcoord._stores.sql.backend import _KINDS, _POSTGRES, _stored_name, _waiter_values
+from zkcoord._stores.sql.backend import _DIALECTS, _POSTGRES, _stored_name, _waiter_values
 from zkcoord._stores.sql.statements import Statements, all_rows, read_if_table_in_catalog, run_if_table_exists
 
 #: The lengths of a statement's two lists, which are padded so that few statements have to be prepared. SQLite before
 #: 3.32 allows 999 values.
-_SIZES = 1, 2, 20, 150, 450
+_LIST_SIZES = 1, 2, 20, 150, 450
 
 #: The columns that `snapshot_of` takes.
 SELECT_RECORDS_WITH_TIME = "SELECT path, data, version, changed, {now} AS clock"
@@ -43,7 +43,7 @@ _STATEMENTS = {
     "descriptions": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
 # The server would round floats as `extra_float_digits` says.
-_OF_POSTGRES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
+_POSTGRES_OVERRIDES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGINT)"}
 
 
 def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) -> dict[str, StoredRecord]:
@@ -116,9 +116,9 @@ def _rows(connection: Any, statement: str, pairs: Sequence[tuple[str, object]]) 
     Each pair has one value for the list ``{names}``, and one for ``{owners}``. The last pair pads the lists.
     """
     table = "zkcoord_records" if statement in ("records", "surveys") else "zkcoord_locks"
-    for start in range(0, len(pairs), _SIZES[-1]):
-        chunk = pairs[start : start + _SIZES[-1]]
-        size = next(size for size in _SIZES if size >= len(chunk))
+    for start in range(0, len(pairs), _LIST_SIZES[-1]):
+        chunk = pairs[start : start + _LIST_SIZES[-1]]
+        size = next(size for size in _LIST_SIZES if size >= len(chunk))
         values: dict[str, Any] = {"name": ""}
         for number in range(size):
             values[f"n{number}"], values[f"o{number}"] = chunk[min(number, len(chunk) - 1)]
@@ -129,8 +129,8 @@ def _rows(connection: Any, statement: str, pairs: Sequence[tuple[str, object]]) 
 def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` values."""
     pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
-    overrides = _OF_POSTGRES if _KINDS[driver_name] is _POSTGRES else {}
-    return {**_KINDS[driver_name], **_STATEMENTS, **overrides, "pairs": pairs}
+    overrides = _POSTGRES_OVERRIDES if _DIALECTS[driver_name] is _POSTGRES else {}
+    return {**_DIALECTS[driver_name], **_STATEMENTS, **overrides, "pairs": pairs}
 
 
 _LISTINGS = Statements(_parts)

@@ -22,7 +22,7 @@ _OFFERS_TLS = 1 << 11
 _PROTOCOL_VERSION = 10
 
 #: Longest wait for a greeting in seconds, unless the URL has a ``connect_timeout``.
-_GREETING_S = 5.0
+_GREETING_TIMEOUT_S = 5.0
 
 _NO_TLS = (
     "the URL demands TLS, but the server offers none: enable TLS there, or drop that option from the URL"
@@ -77,7 +77,7 @@ class TlsCheck:
         if is_socket or not (host and port):
             return True
         with signals.ignoring_errors():
-            timeout_s = options.get("connect_timeout") or _GREETING_S
+            timeout_s = options.get("connect_timeout") or _GREETING_TIMEOUT_S
             with (
                 socket.create_connection((host, port), timeout_s) as server_socket,
                 server_socket.makefile("rb") as stream,

@@ -18,7 +18,7 @@ from typing import Any
 
 from zkcoord._runtime import clock, signals
 from zkcoord._stores.leases.backend import SHARED_OWNER, OpenTransaction
-from zkcoord._stores.sql.backend import _KINDS, _stored_name
+from zkcoord._stores.sql.backend import _DIALECTS, _stored_name
 from zkcoord._stores.sql.session import SqlSession
 from zkcoord._stores.sql.statements import Statements, all_rows, read_if_table_in_catalog, run_if_table_exists
 
@@ -63,13 +63,13 @@ def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
     """
     if isinstance(connection, SqlSession):  # SQLite locks its whole file
         with signals.ignoring_errors():  # this user or server may only read, or lacks a function
-            if transaction := _look(connection, name):
+            if transaction := _probe(connection, name):
                 clock.sleep(_LASTS_S)
-                return transaction if transaction == _look(connection, name) else None
+                return transaction if transaction == _probe(connection, name) else None
     return None
 
 
-def _look(connection: SqlSession, name: str) -> OpenTransaction | None:
+def _probe(connection: SqlSession, name: str) -> OpenTransaction | None:
     """Probe once, and return the transaction that has locked the row of the unheld lock, or None."""
 
     def rows(statement: str) -> list[Any]:
@@ -81,4 +81,4 @@ def _look(connection: SqlSession, name: str) -> OpenTransaction | None:
     return OpenTransaction(*candidates[0]) if is_locked else None
 
 
-_PROBES = Statements(lambda kind, _: {**_KINDS[kind], **_STATEMENTS})
+_PROBES = Statements(lambda kind, _: {**_DIALECTS[kind], **_STATEMENTS})

@@ -39,13 +39,13 @@ from zkcoord._stores.sql.statements import NO_TABLE, Statements, all_rows, run_i
 from zkcoord._stores.sql.tables import make_table
 
 #: Seconds for which a statement is repeated while it collides with other transactions.
-_COLLIDE_S = 0.15
+_COLLISION_RETRY_S = 0.15
 
 #: The resolution of SQLite's clock, in seconds.
 _TICK_S = 0.001
 
 #: Most descriptions in one statement.
-_ROWS = 64
+_MAX_DESCRIPTIONS = 64
 
 # The statements by name, and the fragments that they include as {name}. `_parts` adds more fragments. Times
 # are the server's clock in µs. The parameters:
@@ -104,7 +104,7 @@ _STATEMENTS = {
     # Returns the row name and the text of each of those descriptions that exists.
     "told": "SELECT name, data FROM zkcoord_locks WHERE name IN ({names})",
 }
-_OF_POSTGRES = {
+_POSTGRES_OVERRIDES = {
     # The server would round a float as `extra_float_digits` says.
     "state": "owner, data, CAST(until AS BIGINT), {now} AS clock",
     "began": "CAST(extract(epoch FROM statement_timestamp()) * 1000000 AS BIGINT)",
@@ -129,7 +129,7 @@ _OF_POSTGRES = {
     "call": f"""SELECT pg_notify('zkcoord_' || left(message, {CHANNEL_CHARS}), message)
  FROM unnest(string_to_array(:calls, ',')) AS message""",
 }
-_OF_MYSQL = {
+_MYSQL_OVERRIDES = {
     "characters": "char_length",
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
@@ -163,10 +163,10 @@ _OF_MYSQL = {
 }
 #: The row of one description in such a message; ``#`` stands for its index. It is written only if the message
 #: has changed the list, and the member is still in the list.
-_MEMBER = (
+_DESCRIPTION_ROW = (
     "SELECT :n#, 0, '', {expiry}, :d#, '', 0 FROM DUAL WHERE @zkcoord > 0 AND instr(@roster, substr(:n#, 2))"
 )
-_OF_SQLITE = {"greatest": "max"}
+_SQLITE_OVERRIDES = {"greatest": "max"}
 
 
 class SqlParticipantBackend:
@@ -207,7 +207,7 @@ class SqlParticipantBackend:
         self._backend._is_postgres = _is_postgres(connection)  # for its `notifiers`
         if header and plain._stored_name(name) != name:
             path = json.dumps(name)
-            if len(path) <= plain._MAX_LISTED:
+            if len(path) <= plain._MAX_LISTED_PATH_CHARS:
                 # The row's name is a hash, from which a listing could not get the path back.
                 header = header.replace("{", f'{{"path":{path},', 1)
         values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": header}
@@ -233,7 +233,7 @@ class SqlParticipantBackend:
             if cursor is NO_TABLE and header:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
-            if snapshot := self._written(connection, name, cursor, is_combined=statement == "join"):
+            if snapshot := self._state_after_write(connection, name, cursor, is_combined=statement == "join"):
                 if statement != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
                 self._backend.sweep(connection)
@@ -281,7 +281,7 @@ class SqlParticipantBackend:
             values,
             len(edits),
         )
-        snapshot = self._written(connection, name, cursor, is_combined=is_combined)
+        snapshot = self._state_after_write(connection, name, cursor, is_combined=is_combined)
         if description_statement and not is_combined and (snapshot or description_statement == "untell"):
             _run(connection, description_statement, name, values, len(edits))
         if snapshot and notified:
@@ -305,9 +305,9 @@ class SqlParticipantBackend:
         Return whether the path was freed. After False, the caller has to remove the members with
         `apply_edits`.
         """
-        if len(owners) > _ROWS:
+        if len(owners) > _MAX_DESCRIPTIONS:
             return False  # too many descriptions for one statement
-        values = {"text": text, **_names(owners)}
+        values = {"text": text, **_description_names(owners)}
         is_combined = owners and self._backend.can_batch(connection)
         is_closed = _has_changed(
             _run(connection, "close_and_untell" if is_combined else "close", name, values, len(owners))
@@ -326,9 +326,9 @@ class SqlParticipantBackend:
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
         """Return the descriptions of these members by owner, as far as they exist."""
         descriptions: dict[str, bytes] = {}
-        for start in range(0, len(owners), _ROWS):
-            chunk = owners[start : start + _ROWS]
-            rows = all_rows(_run(connection, "told", name, _names(chunk), len(chunk)))
+        for start in range(0, len(owners), _MAX_DESCRIPTIONS):
+            chunk = owners[start : start + _MAX_DESCRIPTIONS]
+            rows = all_rows(_run(connection, "told", name, _description_names(chunk), len(chunk)))
             descriptions |= {row_name[1:]: data.encode() for row_name, data in rows}
         return descriptions
 
@@ -339,7 +339,7 @@ class SqlParticipantBackend:
                 connection, "call", name, {"calls": ",".join(f"{owner} {tokens[owner]}" for owner in tokens)}
             )
 
-    def _written(
+    def _state_after_write(
         self, connection: Any, name: str, cursor: Any, *, is_combined: bool
     ) -> ParticipantsSnapshot | None:
         """
@@ -367,13 +367,13 @@ def _snapshot(row: Any, is_changed: bool) -> ParticipantsSnapshot:
     return ParticipantsSnapshot(owner, text, int(now_us), is_changed)
 
 
-def _names(owners: Collection[str]) -> dict[str, str]:
+def _description_names(owners: Collection[str]) -> dict[str, str]:
     """Return the parameters ``n0``, ``n1``, …: the names of the rows with these members' descriptions."""
     return {f"n{index}": f"~{owner}" for index, owner in enumerate(owners)}
 
 
 def _is_postgres(connection: Any) -> bool:
-    return plain._KINDS[driver_name_of(connection)] is plain._POSTGRES
+    return plain._DIALECTS[driver_name_of(connection)] is plain._POSTGRES
 
 
 def _has_changed(cursor: Any) -> bool:
@@ -385,13 +385,13 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
     Run a named statement about the lock `name`. Return its result, or `NO_TABLE` if the table is missing.
 
     `size` is the length of the statement's lists of members, edits or costs. A statement that collides with
-    another transaction is repeated for `_COLLIDE_S`; after that, this raises `BlockedError`.
+    another transaction is repeated for `_COLLISION_RETRY_S`; after that, this raises `BlockedError`.
     """
     values = {**values, "name": plain._stored_name(name), "written": 0}
-    deadline = clock.now() + _COLLIDE_S
+    deadline = clock.now() + _COLLISION_RETRY_S
     while True:
         try:
-            result = run_if_table_exists(_ROSTERS.run, connection, statement, values, size)
+            result = run_if_table_exists(_PARTICIPANT_LISTS.run, connection, statement, values, size)
             connection.on_reply()
             return result
         except Exception as error:
@@ -406,22 +406,22 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
 
 def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` members, edits or costs."""
-    dialect = plain._KINDS[driver_name]
+    dialect = plain._DIALECTS[driver_name]
     if dialect is plain._POSTGRES:
-        overrides = _OF_POSTGRES
+        overrides = _POSTGRES_OVERRIDES
     elif dialect is plain._MYSQL:
-        overrides = _OF_MYSQL
+        overrides = _MYSQL_OVERRIDES
     else:
-        overrides = _OF_SQLITE
+        overrides = _SQLITE_OVERRIDES
 
     def concatenated(*parts: str) -> str:
         """Return the SQL expression that concatenates these expressions."""
-        return f"concat({', '.join(parts)})" if overrides is _OF_MYSQL else f"({' || '.join(parts)})"
+        return f"concat({', '.join(parts)})" if overrides is _MYSQL_OVERRIDES else f"({' || '.join(parts)})"
 
     def fill_in(text: str, token: str = "{new_token}") -> str:
         """Return the SQL expression for `text` with its placeholders replaced by the token and the expiry."""
         for placeholder, number in ((TOKEN_PLACEHOLDER, token), (EXPIRY_PLACEHOLDER, "{expiry}")):
-            replacement = number if overrides is _OF_MYSQL else f"CAST({number} AS TEXT)"
+            replacement = number if overrides is _MYSQL_OVERRIDES else f"CAST({number} AS TEXT)"
             text = f"replace({text}, '{placeholder}', {replacement})"
         return text
 
@@ -444,12 +444,12 @@ def _parts(driver_name: str, size: int) -> dict[str, str]:
             ":end",
         ),
         "edited": edited,
-        "member": _MEMBER.replace("#", "0"),
-        "members": " UNION ALL ".join(_MEMBER.replace("#", str(index)) for index in range(size)),
+        "member": _DESCRIPTION_ROW.replace("#", "0"),
+        "members": " UNION ALL ".join(_DESCRIPTION_ROW.replace("#", str(index)) for index in range(size)),
         "rows": "VALUES "
         + ", ".join(f"(:n{index}, 0, '', {{expiry}}, :d{index}, '', 0)" for index in range(size)),
     }
     return {**dialect, **_STATEMENTS, **overrides, **generated}
 
 
-_ROSTERS = Statements(_parts)
+_PARTICIPANT_LISTS = Statements(_parts)

@@ -24,17 +24,17 @@ TABLES = {
     " PRIMARY KEY (lock_name, name)",
 }
 
-_RIGHTS = "SELECT, INSERT, UPDATE, DELETE"
+_PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
 
 # Returns the roles of Supabase's web API, separated by commas; NULL on other servers. Supabase gives these
 # roles all rights to each new table in the schema "public", and its public key grants them to anybody.
-_OF_WEB_API = """SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles
+_WEB_API_ROLES = """SELECT string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles
  WHERE rolname IN ('anon', 'authenticated') AND rolname <> current_user
  AND EXISTS (SELECT 1 FROM pg_roles WHERE rolname = 'authenticator')"""
 
 # Returns the quoted name of the schema that has the table of locks already, or else of the first in the
 # search path that exists. `current_schema()` would leave out a schema that the user may not use.
-_SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
+_FIND_SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
  JOIN unnest(regexp_split_to_array(current_setting('search_path'), ' *, *')) WITH ORDINALITY AS path (entry, place)
  ON nspname = replace(trim(BOTH '"' FROM entry), '$user', current_user)
  ORDER BY NOT EXISTS (SELECT 1 FROM pg_class WHERE relnamespace = pg_namespace.oid AND relname = 'zkcoord_locks'), place
@@ -43,7 +43,7 @@ _SCHEMA = """SELECT quote_ident(nspname) FROM pg_namespace
 # Returns a row if MySQL has InnoDB, and its default engine has no transactions. To tie a user's transaction
 # to a lock, zkcoord needs row locks, which MyISAM and Aria lack. Other default engines stay: in an NDB
 # cluster, each node would have its own InnoDB table.
-_BETTER_ENGINE = """SELECT engine FROM information_schema.engines WHERE engine = 'InnoDB' AND support = 'YES'
+_NEEDS_INNODB = """SELECT engine FROM information_schema.engines WHERE engine = 'InnoDB' AND support = 'YES'
  AND EXISTS (SELECT 1 FROM information_schema.engines WHERE support = 'DEFAULT' AND transactions = 'NO')"""
 
 
@@ -68,7 +68,7 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
             raise
         return
     if is_postgres:
-        for statement in _hide_from_web(connection, name):
+        for statement in _web_api_revokes(connection, name):
             connection.rows(statement)
 
 
@@ -88,8 +88,8 @@ def grant_statements(connection: SqlSession, prefix: str) -> str:
     statements = _grants(user, schema, prefix, connection.is_postgres)
     if connection.is_postgres:
         names = ", ".join(f"{schema}.{prefixed(table, prefix)}" for table in TABLES)
-        statements += [f"GRANT USAGE ON SCHEMA {schema} TO {user}", *_hide_from_web(connection, names)]
-    return _ask_for(statements)
+        statements += [f"GRANT USAGE ON SCHEMA {schema} TO {user}", *_web_api_revokes(connection, names)]
+    return _administrator_message(statements)
 
 
 def grant_statements_for_login(error: Exception, prefix: str) -> str:
@@ -107,7 +107,7 @@ def grant_statements_for_login(error: Exception, prefix: str) -> str:
         return ""
     user = f"`{match[1]}`@`{match[2]}`"
     database = f"`{match[3]}`"
-    return _ask_for(_grants(user, database, prefix, is_postgres=False))
+    return _administrator_message(_grants(user, database, prefix, is_postgres=False))
 
 
 def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]:
@@ -116,11 +116,11 @@ def _grants(user: str, schema: str, prefix: str, is_postgres: bool) -> list[str]
     for table in TABLES:
         name = f"{schema}.{prefixed(table, prefix)}"
         statements.append(f"CREATE TABLE IF NOT EXISTS {name} ({_columns(table, is_postgres)})")
-        statements.append(f"GRANT {_RIGHTS} ON {name} TO {user}")
+        statements.append(f"GRANT {_PRIVILEGES} ON {name} TO {user}")
     return statements
 
 
-def _ask_for(statements: list[str]) -> str:
+def _administrator_message(statements: list[str]) -> str:
     """Return the message that asks the administrator to run these statements."""
     return "A privilege is missing, so ask the administrator to run: " + "\n".join(
         f"{statement};" for statement in statements
@@ -137,7 +137,7 @@ def _columns(table: str, is_postgres: bool | None) -> str:
 def _engine_option(connection: SqlSession) -> str:
     """Return the end of MySQL's ``CREATE TABLE``; empty if the default engine will do."""
     with signals.ignoring_errors():  # this server only speaks MySQL's protocol
-        if connection.rows(_BETTER_ENGINE):
+        if connection.rows(_NEEDS_INNODB):
             return " ENGINE = InnoDB"
     return ""
 
@@ -151,7 +151,7 @@ def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
     """
     if connection.is_postgres:
         ((user, schema),) = connection.rows(
-            f"SELECT quote_ident(current_user), ({prefixed(_SCHEMA, prefix)}) AS s"
+            f"SELECT quote_ident(current_user), ({prefixed(_FIND_SCHEMA, prefix)}) AS s"
         )
         return user, schema or ""
     ((account, database),) = connection.rows("SELECT current_user(), database()")
@@ -159,10 +159,10 @@ def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
     return f"`{user}`@`{host}`", f"`{database}`"
 
 
-def _hide_from_web(connection: SqlSession, name: str) -> list[str]:
+def _web_api_revokes(connection: SqlSession, name: str) -> list[str]:
     """Return the statement, if one is needed, that keeps a table out of the API that PostgREST makes of a schema."""
     with signals.ignoring_errors():  # this server only speaks PostgreSQL's protocol
-        ((roles,),) = connection.rows(_OF_WEB_API)
+        ((roles,),) = connection.rows(_WEB_API_ROLES)
         if roles:
             return [f"REVOKE ALL ON {name} FROM {roles}"]
     return []

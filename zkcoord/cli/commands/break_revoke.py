@@ -71,9 +71,11 @@ def break_(settings: CliSettings, path: str, token: int, reason: str | None, yes
     """
     reason = optional_text("reason", reason)
     with open_for_action(settings) as admin:
-        queue, holders = _holders(admin, path, token)
+        queue, holders = _find_holders_or_exit(admin, path, token)
         if not yes:
-            _confirm(settings, admin, queue, holders, f"Break {described(holders[0], clock.utc())}?")
+            _confirm_break(
+                settings, admin, queue, holders, f"Break {describe_holder(holders[0], clock.utc())}?"
+            )
         if not admin.break_or_revoke("break", holders[0], reason):
             say("the holder has released the lock in the meantime")
             return exit_codes.FAILED
@@ -136,10 +138,12 @@ def revoke(
         admin.before_output()
         admin.reset_deadline()
         coordinator = admin.coordinator
-        queue, holders = _holders(admin, path, token)
+        queue, holders = _find_holders_or_exit(admin, path, token)
         if then_break and not yes:
-            holders_text = ", ".join(described(holder, clock.utc()) for holder in holders)
-            _confirm(settings, admin, queue, holders, f"Ask, and after {wait:g} s break, {holders_text}?")
+            holders_text = ", ".join(describe_holder(holder, clock.utc()) for holder in holders)
+            _confirm_break(
+                settings, admin, queue, holders, f"Ask, and after {wait:g} s break, {holders_text}?"
+            )
 
         def act_on_holder(action: Callable[..., bool], holder: Member, all_targets: list[Member]) -> bool:
             """Revoke or break one of `all_targets`; return False if that holder is already gone."""
@@ -175,12 +179,16 @@ def revoke(
         coordinator.notes.flush(settings.timeout)  # closing the connection waits only briefly for the history
     view = outcomes_view(outcomes, path, clock.utc())
     if has_timed_out:
-        view = replace(view, summary=_ignored(remaining_holders, wait).with_reminder(settings.hosts_reminder))
+        view = replace(
+            view, summary=_still_held_summary(remaining_holders, wait).with_reminder(settings.hosts_reminder)
+        )
     render.show(view, settings.output)
     return exit_codes.WAIT_ENDED if has_timed_out else exit_codes.OK
 
 
-def _holders(admin: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Member, ...], list[Member]]:
+def _find_holders_or_exit(
+    admin: BaseAdmin, path: str, token: int | None
+) -> tuple[tuple[Member, ...], list[Member]]:
     """
     Return the lock's queue and its holders; with a token, only the holder that has this token.
 
@@ -202,18 +210,18 @@ def _holders(admin: BaseAdmin, path: str, token: int | None) -> tuple[tuple[Memb
     elif matching_holders:
         return queue, matching_holders
     else:
-        say(_not_found(path, token, holders))
+        say(_no_such_holder_text(path, token, holders))
     raise click.exceptions.Exit(exit_codes.FAILED)
 
 
-def _not_found(path: str, token: int | None, holders: list[Member]) -> str:
+def _no_such_holder_text(path: str, token: int | None, holders: list[Member]) -> str:
     """Return the message for a lock that is free, or whose `holders` all have other tokens."""
     if not holders:
         return f"nobody holds {path_text(path)}; {next_command_hint(path)}"
-    return f"no holder of {path_text(path)} has token {token}; now it is {described(holders[0], clock.utc())}"
+    return f"no holder of {path_text(path)} has token {token}; now it is {describe_holder(holders[0], clock.utc())}"
 
 
-def _confirm(
+def _confirm_break(
     settings: CliSettings, admin: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
 ) -> None:
     """Show whether the holders are alive and who the next waiter is, then ask `question`. On a no, exit the command."""
@@ -236,7 +244,7 @@ def _confirm(
 # --- texts for the operator
 
 #: Descriptions of the states of a client, for an operator who is about to break its lock.
-_STATES: dict[str, Callable[[Client], str]] = {
+_STATE_DESCRIPTIONS: dict[str, Callable[[Client], str]] = {
     "alive": lambda client: f"alive: its server heard from it {client.silent_s:.0f} s ago",
     "frozen": lambda client: (
         f"frozen: connected, but silent for {client.silent_s:.0f} s; its session ends after {client.timeout_s:g} s"
@@ -246,7 +254,7 @@ _STATES: dict[str, Callable[[Client], str]] = {
 }
 
 
-def described(holder: Member, now: datetime) -> str:
+def describe_holder(holder: Member, now: datetime) -> str:
     """Return a phrase with the holder, its host, and how long it has held which lock."""
     return (
         f"{member_in_sentence(holder)}, which has held {path_text(holder.path)}"
@@ -277,7 +285,7 @@ def holder_state_lines(
         elif holder.token and not holder.session:
             yield f"{name} has no session: its znode stays until it is deleted"
         else:
-            yield f"{name} is {_STATES[client.state](client)}"
+            yield f"{name} is {_STATE_DESCRIPTIONS[client.state](client)}"
         if holder.note:
             yield f"its last note: {holder.note}"
         if holder.listens:
@@ -296,7 +304,7 @@ def _lease_text(client: LeaseClient) -> str:
     return f"is {client.state}: it renewed {client.silent_s:.0f} s ago; {expiry_text}"
 
 
-def _ignored(holders: list[Member], wait_s: float) -> Summary:
+def _still_held_summary(holders: list[Member], wait_s: float) -> Summary:
     """Return the text below the table when `holders` still have the lock `wait_s` seconds after a revoke."""
     first_holder = holders[0]
     other_count = len(holders) - 1

@@ -36,10 +36,10 @@ from zkcoord.recipes._work_queue.items import ItemName
 from zkcoord.recipes._work_queue.layout import QueueLayout
 
 #: How many dead letters are read or changed together. Each can have a megabyte of data.
-_BATCH = 50
+_BATCH_SIZE = 50
 
 
-def _flag(*names: str, help: str) -> OptionDecorator:
+def _flag_without_variable(*names: str, help: str) -> OptionDecorator:
     """Return a flag that has no environment variable, because a forgotten variable must not delete anything."""
     return click.option(*names, is_flag=True, allow_from_autoenv=False, help=help)
 
@@ -47,10 +47,10 @@ def _flag(*names: str, help: str) -> OptionDecorator:
 @click.command()
 @click.argument("path")
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@_flag("--revive", help="Put them back into the queue, for a new first attempt.")
-@_flag("--discard", help="Delete them.")
-@_flag("--all", "is_all", help="All dead letters, instead of those with an ID.")
-@_flag("--yes", "-y", help="Do not ask for confirmation.")
+@_flag_without_variable("--revive", help="Put them back into the queue, for a new first attempt.")
+@_flag_without_variable("--discard", help="Delete them.")
+@_flag_without_variable("--all", "is_all", help="All dead letters, instead of those with an ID.")
+@_flag_without_variable("--yes", "-y", help="Do not ask for confirmation.")
 @click.option(
     "--limit", type=click.IntRange(min=1), default=100, metavar="N", help="List at most N.  [default: 100]"
 )
@@ -102,19 +102,19 @@ def dead(
             raise click.UsageError(message)
     path = normalize(path)
     with open_zk_admin(settings) as admin:
-        dead_letters = _open(admin, path)
-        entries = _chosen(dead_letters.entries(admin.deadline), ids, path)
+        dead_letters = _open_dead_letters(admin, path)
+        entries = _select_entries(dead_letters.entries(admin.deadline), ids, path)
         if not (wants_change and entries):
-            _list(admin, path, entries, len(entries) if is_all else limit)
+            _show_dead_letters(admin, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
         admin.before_output()
-        question = f"{'Revive' if revive else 'Discard'} {_counted(len(entries))} of {path_text(path)}?"
+        question = f"{'Revive' if revive else 'Discard'} {_count_text(len(entries))} of {path_text(path)}?"
         if not (yes or confirm(question)):
             return exit_codes.FAILED
-        return _change(admin, dead_letters, path, {entry.id for entry in entries}, revives=revive)
+        return _revive_or_discard(admin, dead_letters, path, {entry.id for entry in entries}, revives=revive)
 
 
-def _open(admin: ZkAdmin, path: str) -> DeadLetters:
+def _open_dead_letters(admin: ZkAdmin, path: str) -> DeadLetters:
     """
     Return the dead letters of the work queue at a path.
 
@@ -128,7 +128,7 @@ def _open(admin: ZkAdmin, path: str) -> DeadLetters:
     return DeadLetters(QueueLayout(path, admin.coordinator))
 
 
-def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[ItemName]:
+def _select_entries(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[ItemName]:
     """Return the entries with these ids, or all entries if `ids` is empty. An unknown id raises `ConfigError`."""
     wanted_ids = set(ids)
     if unknown_ids := wanted_ids - {entry.id for entry in entries}:
@@ -146,12 +146,12 @@ def _chosen(entries: list[ItemName], ids: tuple[str, ...], path: str) -> list[It
 
 def _batches(admin: ZkAdmin, entries: list[ItemName]) -> Iterator[list[ItemName]]:
     """Yield the entries in batches. Each batch gets the whole of ``--timeout``."""
-    for start in range(0, len(entries), _BATCH):
+    for start in range(0, len(entries), _BATCH_SIZE):
         admin.reset_deadline()
-        yield entries[start : start + _BATCH]
+        yield entries[start : start + _BATCH_SIZE]
 
 
-def _with_data(admin: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
+def _read_data(admin: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[tuple[ItemName, bytes | None]]:
     """Yield each dead letter that still exists, with its data. The data is None if this client may not read it."""
     for batch in _batches(admin, entries):
         entry_by_path = {f"{path}/dead/{entry.name}": entry for entry in batch}
@@ -165,14 +165,16 @@ def _with_data(admin: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[t
                 yield entry_by_path[letter_path], None
 
 
-def _list(admin: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
+def _show_dead_letters(admin: ZkAdmin, path: str, entries: list[ItemName], limit: int) -> None:
     """Print the first `limit` dead letters, and on stderr how many more there are."""
-    admin.show(dead_view(_with_data(admin, path, entries[:limit]), path))
+    admin.show(dead_view(_read_data(admin, path, entries[:limit]), path))
     if len(entries) > limit:
         click.echo(f"{len(entries) - limit} more not shown: use --limit or --all", err=True)
 
 
-def _change(admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str], *, revives: bool) -> int:
+def _revive_or_discard(
+    admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str], *, revives: bool
+) -> int:
     """
     Revive or discard the dead letters with these ids, print the outcome, and return the exit code.
 
@@ -196,11 +198,11 @@ def _change(admin: ZkAdmin, dead_letters: DeadLetters, path: str, ids: set[str],
     vanished_ids = ids - {entry.id for entry in entries}  # removed before this function listed them
     missed_count = len(entries) - len(changed_ids) + len(vanished_ids)
     if missed_count:
-        say(f"not {outcome}: {_counted(missed_count)} that another client has removed or changed")
+        say(f"not {outcome}: {_count_text(missed_count)} that another client has removed or changed")
     return exit_codes.FAILED if missed_count else exit_codes.OK
 
 
-def _counted(count: int) -> str:
+def _count_text(count: int) -> str:
     return "1 dead letter" if count == 1 else f"{count} dead letters"
 
 

@@ -26,13 +26,13 @@ from zkcoord.cli.common.views import session_text
 
 #: The size at which a session gets a warning. It is less than the default of ``max_ephemeral_bytes``, so that the
 #: warning comes before acquires are refused.
-_NEAR_BYTES = 1_500_000
+_WARNING_BYTES = 1_500_000
 
 #: One znode is read for this many bytes of paths. A prime, so that a regular tree does not bias the sample.
-_STEP_BYTES = 2003
+_BYTES_PER_SAMPLE = 2003
 
 #: One session in the reply to ``dump``: its id, and then a line for each path, which begins with a tab.
-_SESSION = re.compile(r"^0x([0-9a-f]+):\r?\n((?:\t.*\n)*)", re.MULTILINE)
+_SESSION_IN_DUMP = re.compile(r"^0x([0-9a-f]+):\r?\n((?:\t.*\n)*)", re.MULTILINE)
 
 
 def sizes_in_dump(text: str) -> dict[int, int] | None:
@@ -44,7 +44,7 @@ def sizes_in_dump(text: str) -> dict[int, int] | None:
         return None
     return {
         int(session, 16): size_of(re.findall(r"\t([^\r\n]*)", paths))
-        for session, paths in _SESSION.findall(sessions_text + "\n")
+        for session, paths in _SESSION_IN_DUMP.findall(sessions_text + "\n")
     }
 
 
@@ -52,16 +52,18 @@ class SessionSizeEstimator:
     """
     Estimates each session's size from a walk through the tree, for servers that do not allow ``dump``.
 
-    Only a znode's stat names its session, so a sample is read: one znode for each `_STEP_BYTES` of paths. All of those
-    bytes are attributed to the session that owns the sampled znode.
+    Only a znode's stat names its session, so a sample is read: one znode for each `_BYTES_PER_SAMPLE` of paths. All of
+    those bytes are attributed to the session that owns the sampled znode.
     """
 
     def __init__(self, admin: ZkAdmin, root: str) -> None:
         self._admin = admin
         # Whether the walk may miss ephemeral znodes: those outside the root or chroot, and the claims of work queues.
         self._is_partial = root != "/" or bool(admin.client.chroot)
-        self._total = 0  # the bytes of all paths so far
-        self._stands_for: dict[str, int] = {}  # for each sampled path, the bytes that it represents
+        self._total_bytes = 0  # the bytes of all paths so far
+        self._bytes_by_sampled_path: dict[
+            str, int
+        ] = {}  # for each sampled path, the bytes that it represents
 
     def add(self, batch: Mapping[str, list[str]]) -> None:
         """
@@ -71,14 +73,17 @@ class SessionSizeEstimator:
             self._is_partial = self._is_partial or may_have_items(names)
             for name in names:
                 path = join(directory, name)
-                previous_total = self._total
-                self._total += size_of([full_path(self._admin.client, path)])
-                if steps_crossed := self._total // _STEP_BYTES - previous_total // _STEP_BYTES:
-                    self._stands_for[path] = steps_crossed * _STEP_BYTES
+                previous_total = self._total_bytes
+                self._total_bytes += size_of([full_path(self._admin.client, path)])
+                if (
+                    steps_crossed := self._total_bytes // _BYTES_PER_SAMPLE
+                    - previous_total // _BYTES_PER_SAMPLE
+                ):
+                    self._bytes_by_sampled_path[path] = steps_crossed * _BYTES_PER_SAMPLE
 
     def findings(self) -> Iterator[Finding]:
         """Yield a warning for each large session. If there is none but the walk may have missed one, yield a note."""
-        warnings = list(check_sessions(self._sizes()))
+        warnings = list(check_sessions(self._estimate_sizes()))
         yield from warnings
         if self._is_partial and not warnings:
             yield Finding(
@@ -88,13 +93,15 @@ class SessionSizeEstimator:
                 " 4lw.commands.whitelist, if every client may see the paths of all ephemeral znodes",
             )
 
-    def _sizes(self) -> dict[int, int]:
+    def _estimate_sizes(self) -> dict[int, int]:
         """Return the estimated sizes by session id; empty, without any request, if all paths together are harmless."""
         sizes: Counter[int] = Counter()
-        if self._total >= _NEAR_BYTES:
-            for path, stat in read_stats(self._admin.client, self._stands_for, self._admin.deadline).items():
+        if self._total_bytes >= _WARNING_BYTES:
+            for path, stat in read_stats(
+                self._admin.client, self._bytes_by_sampled_path, self._admin.deadline
+            ).items():
                 if stat.ephemeralOwner:
-                    sizes[stat.ephemeralOwner] += self._stands_for[path]
+                    sizes[stat.ephemeralOwner] += self._bytes_by_sampled_path[path]
         return sizes
 
 
@@ -105,7 +112,7 @@ def check_sessions(sizes: Mapping[int, int]) -> Iterator[Finding]:
     A large session is never a fault, since the servers do not report their ``jute.maxbuffer``.
     """
     for session, size in sorted(sizes.items()):
-        if size >= _NEAR_BYTES:
+        if size >= _WARNING_BYTES:
             yield Finding(
                 "warning",
                 "session size",

@@ -34,7 +34,12 @@ def check_writes(admin: ZkAdmin, root: str) -> Iterator[Finding]:
         yield Finding("fault", "writes", text, path_text(path))
     elif isinstance(refusal, NoAuthError):
         text = "the ACL lets this client create no lock here: give --auth-file, or grant CREATE with setAcl"
-        yield Finding("fault" if _is_closed(admin, path, root) else "note", "writes", text, path_text(path))
+        yield Finding(
+            "fault" if _is_closed_to_all_clients(admin, path, root) else "note",
+            "writes",
+            text,
+            path_text(path),
+        )
     elif not isinstance(refusal, RolledBackError):
         text = (
             f"not checked whether a lock can be created here: the trial ended with {type(refusal).__name__}"
@@ -42,7 +47,7 @@ def check_writes(admin: ZkAdmin, root: str) -> Iterator[Finding]:
         yield Finding("note", "writes", text, path_text(path))
 
 
-def _is_closed(admin: ZkAdmin, path: str, root: str) -> bool:
+def _is_closed_to_all_clients(admin: ZkAdmin, path: str, root: str) -> bool:
     """
     Return whether no client at all can create a lock in `root`; False if the ACL cannot be read.
 

@@ -110,28 +110,30 @@ def read_events(
         fields = json_object(data) or {}
         path = fields.get("path")
         if is_below(path, root):
-            yield entry_of(path, fields)
+            yield event_row(path, fields)
 
 
-def entry_of(path: str, fields: dict[str, object]) -> ViewRow:
+def event_row(path: str, fields: dict[str, object]) -> ViewRow:
     """Return the row for an event of the lock at `path`. `fields` is the event's JSON object."""
     event_time = time_of(fields.get("at"))
     token = fields.get("token")
-    holder, initiator, successor = (_described(fields.get(key)) for key in ("holder", "by", "taken_over_by"))
-    is_same_process = bool(holder.get("pid")) and _process(successor) == _process(holder)
+    holder, initiator, successor = (
+        _dict_or_empty(fields.get(key)) for key in ("holder", "by", "taken_over_by")
+    )
+    is_same_process = bool(holder.get("pid")) and _process_cell(successor) == _process_cell(holder)
     # An event is written some time after the loss. The holder may have the lock again by then, after others have had
     # it, so it is not shown as its own successor. A holder that has died cannot be back: a restarted container only has
     # the same host name and pid.
-    if is_same_process and _who(successor) == _who(holder) and fields.get("what") != "died":
+    if is_same_process and _process_text(successor) == _process_text(holder) and fields.get("what") != "died":
         successor = {}
     data: dict[str, Json] = {
         "at": views.iso_time(event_time),
         "what": text_of(fields.get("what")),
         "path": path,
-        "holder": _who(fields.get("holder")),
-        "by": _who(fields.get("by")),
+        "holder": _process_text(fields.get("holder")),
+        "by": _process_text(fields.get("by")),
         "reason": text_of(fields.get("reason")),
-        "taken_over_by": _who(successor),
+        "taken_over_by": _process_text(successor),
         "token": token if isinstance(token, int) else None,
     }
     cells = {name.replace("_", " ").upper(): value for name, value in data.items()}
@@ -140,30 +142,30 @@ def entry_of(path: str, fields: dict[str, object]) -> ViewRow:
     successor_label = text_of(successor.get("label")) if is_same_process else None
     table_cells = {
         "WHAT": "revoke" if data["what"] == "asked back" else data["what"],
-        "HOLDER": _process(holder),
+        "HOLDER": _process_cell(holder),
         "LABEL": text_of(holder.get("label")) if holder.get("host") else None,
         "USER": text_of(initiator.get("user")) if initiator.get("host") else None,
         "BY": None
-        if _process(initiator) == _process(holder)
-        else _process(initiator),  # a holder reports its own loss
-        "TAKEN OVER BY": successor_label or _process(successor),
+        if _process_cell(initiator) == _process_cell(holder)
+        else _process_cell(initiator),  # a holder reports its own loss
+        "TAKEN OVER BY": successor_label or _process_cell(successor),
     }
     return ViewRow(cells, data, table_cells, views.short_times(cells, "WHEN"))
 
 
-def _described(value: object) -> dict[str, object]:
+def _dict_or_empty(value: object) -> dict[str, object]:
     """Return an event's description of a process; empty if the value is not a JSON object."""
     return value if isinstance(value, dict) else {}
 
 
-def _process(process_fields: dict[str, object]) -> ProcessCell | str | None:
+def _process_cell(process_fields: dict[str, object]) -> ProcessCell | str | None:
     """Return the table cell for a process: its host and pid, or without a host any text that describes it, or None."""
     host = text_of(process_fields.get("host"))
     pid = process_fields.get("pid")
-    return ProcessCell(host, pid if isinstance(pid, int) else None) if host else _who(process_fields)
+    return ProcessCell(host, pid if isinstance(pid, int) else None) if host else _process_text(process_fields)
 
 
-def _who(process_fields: object) -> str | None:
+def _process_text(process_fields: object) -> str | None:
     """
     Return a text such as "LABEL on HOST:PID" for a process, with the user if it has no label; None if nothing is known.
     """

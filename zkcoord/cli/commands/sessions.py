@@ -52,7 +52,7 @@ def sessions(settings: CliSettings, root: str, holding: bool, waiting: bool) -> 
         admin.load_connections()
         shown_sessions = [
             session
-            for session in gather(members, admin.connections)
+            for session in collect_sessions(members, admin.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
         view = with_filter_hint(sessions_view(shown_sessions, root, clock.utc()))
@@ -79,7 +79,7 @@ class SessionInfo:
         return tuple(member for member in self.members if not member.holds)
 
 
-def gather(members: Iterable[Member], connections: ClientConnections) -> list[SessionInfo]:
+def collect_sessions(members: Iterable[Member], connections: ClientConnections) -> list[SessionInfo]:
     """
     Return each session that owns one of the members or has a connection.
 
@@ -89,8 +89,8 @@ def gather(members: Iterable[Member], connections: ClientConnections) -> list[Se
     for member in members:
         members_by_session.setdefault(member.session, []).append(member)
     infos = []
-    for session_id in members_by_session.keys() | connections.found.keys():
-        server, connection = connections.found.get(session_id, (None, None))
+    for session_id in members_by_session.keys() | connections.connection_by_session.keys():
+        server, connection = connections.connection_by_session.get(session_id, (None, None))
         session_members = sorted(
             connections.with_client_states(members_by_session.get(session_id, ())),
             key=lambda member: (not member.holds, member.token),
@@ -100,10 +100,10 @@ def gather(members: Iterable[Member], connections: ClientConnections) -> list[Se
                 session_id, tuple(session_members), connections.client_state(session_id), server, connection
             )
         )
-    return sorted(infos, key=_order)
+    return sorted(infos, key=_sort_key)
 
 
-def _order(session: SessionInfo) -> tuple[bool, int, int]:
+def _sort_key(session: SessionInfo) -> tuple[bool, int, int]:
     """Return the key that sorts sessions by their oldest member, and then those without members by unsigned id."""
     oldest_token = min((member.token for member in session.members), default=0)
     return not session.members, oldest_token, session.number & (2**64 - 1)
@@ -128,12 +128,12 @@ def sessions_view(sessions: Iterable[SessionInfo], root: str, now: datetime) -> 
             *("SESSION", "HOST", "PID", "HOLDS", "WAITS FOR", "OLDEST", "CONNECTED"),
             *("WHO", "TIMEOUT", "SERVER", "SILENT"),
         ),
-        rows=[_entry(session, now) for session in sessions],
+        rows=[_session_row(session, now) for session in sessions],
         empty_text=f"no session has locks under {path_text(root)}",
     )
 
 
-def _entry(session: SessionInfo, now: datetime) -> ViewRow:
+def _session_row(session: SessionInfo, now: datetime) -> ViewRow:
     """Return the row of one session. Its first member supplies the host, the pid and the label."""
     first_member = session.members[0] if session.members else None
     connection = session.connection

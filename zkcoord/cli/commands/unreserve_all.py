@@ -23,7 +23,7 @@ from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.common.stderr import say
 from zkcoord.cli.common.views import View, ViewRow, path_text
 from zkcoord.recipes._rate_limit.record import is_rate_record
-from zkcoord.recipes._reservation.places import PlaceRecord, starter_of, unexpired_places
+from zkcoord.recipes._reservation.places import PlaceRecord, process_of_start_holder, unexpired_places
 
 _COLUMNS = Column("OUTCOME", ColumnKind.WHOLE), Column("PATH", ColumnKind.PATH), Column("HOLDER")
 
@@ -47,7 +47,7 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
         view = View(f"places under {path_text(root)}", _COLUMNS, freed_rows, empty_text="no place was freed")
         try:
             for path, places_of_path in groupby(places, lambda place: parent(place.path)):
-                freed_rows.extend(map(_entry, _free(admin, path, list(places_of_path))))
+                freed_rows.extend(map(_freed_row, _free_places(admin, path, list(places_of_path))))
         except BaseException:
             say(f"freed {len(freed_rows)} of {len(places)} places: repeat this command")
             raise
@@ -77,10 +77,10 @@ def _places_under(admin: BaseAdmin, root: str) -> list[PlaceRecord]:
             record: stored for record, stored in snapshot.records.items() if not is_rate_record(record)
         }
         places += unexpired_places(RecordsSnapshot(records, snapshot.now_ms))
-    return [place for place in places if not place.is_pause and not starter_of(place.holder)]
+    return [place for place in places if not place.is_pause and not process_of_start_holder(place.holder)]
 
 
-def _free(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
+def _free_places(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[PlaceRecord]:
     """
     Delete these places of the reservation at `path`, and yield each place that was deleted before it expired.
 
@@ -101,7 +101,7 @@ def _free(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iterator[Pl
         places = changed_places
 
 
-def _entry(place: PlaceRecord) -> ViewRow:
+def _freed_row(place: PlaceRecord) -> ViewRow:
     path = parent(place.path)
     cells = {"OUTCOME": "given back", "PATH": path_text(path), "HOLDER": place.holder}
     return ViewRow(cells, {"outcome": "given back", "path": path, "holder": place.holder, "token": None})

@@ -31,10 +31,10 @@ from zkcoord.cli.common.views import (
 )
 
 #: The maximum number of holders that are described. The table has the others.
-_DESCRIBED = 3
+_MAX_DESCRIBED = 3
 
 #: What to do about a deadlock, by whether it is certain.
-_END_IT = {
+_DEADLOCK_HINTS = {
     True: f"stop one of its processes, or break one of its locks {UNLESS_IN_TRANSACTION}",
     False: f"look at the stacks of its processes, then stop a stuck one, or break a lock {UNLESS_IN_TRANSACTION}",
 }
@@ -58,16 +58,16 @@ def summarize_chain(
     first_visits = [link for link in links if link.earlier_step is None]
     deadlock_links = [link for link in links if link.is_deadlock_certain is not None]
     # The waits of a holder that is about to lose its lock block nobody for long, and its deadlock ends.
-    blockers = [link for link in first_visits if link.waits_for and _is_leaving(link.holder)]
+    blockers = [link for link in first_visits if link.waits_for and _is_losing_lock(link.holder)]
     # The chain may have first reached the process of a broken holder at another of its locks.
     blockers = blockers or [link for link in deadlock_links if _is_broken(link.holder)][:1]
     if not blockers and deadlock_links:
-        return _of_deadlock(deadlock_links)
+        return _summarize_deadlock(deadlock_links)
     blockers = blockers or [link for link in first_visits if not link.waits_for]
     if not blockers:
         sentence = "Each of these processes waits for a lock, but no deadlock is known."
         return Summary((sentence,), "check again in a moment", command_for("why", links[0].holder))
-    blockers.sort(key=lambda link: not _is_leaving(link.holder))
+    blockers.sort(key=lambda link: not _is_losing_lock(link.holder))
     blocker_set = set(blockers)
     if any(link.is_wait_uncertain for link in links if link not in blocker_set):
         opening = "Perhaps blocked by"
@@ -78,16 +78,16 @@ def summarize_chain(
     if len(blockers) == 1:
         sentences = [
             f"{opening} {member_in_sentence(blockers[0].holder)}.",
-            f"It {_doing(blockers[0], now, is_complete)}.",
+            f"It {_status_text(blockers[0], now, is_complete)}.",
         ]
     else:
         are_readers = all(link.holder.kind == "read" for link in blockers)
         sentences = [f"{opening} {len(blockers)} {'readers' if are_readers else 'holders'}:"]
-        for link in blockers[:_DESCRIBED]:
-            sentences.append(f"- {member_in_sentence(link.holder)} {_doing(link, now, is_complete)}.")
-        if len(blockers) > _DESCRIBED:
-            sentences.append(f"- and {len(blockers) - _DESCRIBED} more.")
-    return Summary(tuple(sentences), *_next_step([link.holder for link in blockers]))
+        for link in blockers[:_MAX_DESCRIBED]:
+            sentences.append(f"- {member_in_sentence(link.holder)} {_status_text(link, now, is_complete)}.")
+        if len(blockers) > _MAX_DESCRIBED:
+            sentences.append(f"- and {len(blockers) - _MAX_DESCRIBED} more.")
+    return Summary(tuple(sentences), *_hint_and_command([link.holder for link in blockers]))
 
 
 def _is_broken(holder: Member) -> bool:
@@ -101,7 +101,7 @@ def _is_in_group(holder: Member) -> bool:
     return holder.kind == "read" and GROUP_OWNER_PATTERN.fullmatch(str(owner)) is not None
 
 
-def _end_deadlock(holder: Member | None, is_certain: bool) -> tuple[str, str]:
+def _deadlock_hint_and_command(holder: Member | None, is_certain: bool) -> tuple[str, str]:
     """
     Return the hint and the command for ending a deadlock at this holder. The command is empty if none would help.
 
@@ -109,15 +109,15 @@ def _end_deadlock(holder: Member | None, is_certain: bool) -> tuple[str, str]:
     """
     if holder is not None and _is_in_group(holder):
         return "stop the process that waits for the group's path as a lock", ""
-    return _END_IT[is_certain], command_for("break", holder) if holder else ""
+    return _DEADLOCK_HINTS[is_certain], command_for("break", holder) if holder else ""
 
 
-def _is_leaving(holder: Member) -> bool:
+def _is_losing_lock(holder: Member) -> bool:
     """Return whether a holder is about to lose its lock, because it is unresponsive or its lock was broken."""
     return is_unresponsive(holder) or _is_broken(holder)
 
 
-def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
+def _status_text(link: WaitLink, now: datetime, is_complete: bool) -> str:
     """
     Return the end of a sentence about a link's member: its state, how long it has held the lock, and what it waits for.
 
@@ -129,9 +129,9 @@ def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
     if is_permanent(holder):
         return f"has no session, so it keeps {path} until its znode is deleted"
     if _is_broken(holder):
-        return _loss(holder)
+        return _broken_text(holder)
     if is_unresponsive(holder):
-        return f"{_fate(client, path)}, unless it recovers"
+        return f"{_unresponsive_text(client, path)}, unless it recovers"
     if not holder.holds:
         return f"is ahead in the queue of {path}"
     age = views.age_s(holder, now)
@@ -149,12 +149,12 @@ def _doing(link: WaitLink, now: datetime, is_complete: bool) -> str:
     return f"{held_text}, and {link.status_in_sentence}{caveat}"
 
 
-def _loss(holder: Member) -> str:
+def _broken_text(holder: Member) -> str:
     """Return the end of a sentence about a holder whose lock was broken: when its lease expires."""
     return f"has lost {path_text(holder.path)}, and its lease ends in {views.lease_left_s(holder) or 0:.0f} s"
 
 
-def _fate(client: Client, path: str) -> str:
+def _unresponsive_text(client: Client, path: str) -> str:
     """Return the end of a sentence about an unresponsive client: its state, and when it loses the lock at `path`."""
     if isinstance(client, LeaseClient):
         return f"has been silent for {client.silent_s:.0f} s, and loses {path} in {client.left_s or 0:.0f} s"
@@ -162,12 +162,12 @@ def _fate(client: Client, path: str) -> str:
     return f"{state}, and loses {path} when its session ends"
 
 
-def _next_step(holders: list[Member]) -> tuple[str, str]:
+def _hint_and_command(holders: list[Member]) -> tuple[str, str]:
     """
     Return a hint about the members that block a lock, and a command for the first of them; empty if none would help.
     """
     first_holder = holders[0]
-    if _is_leaving(first_holder) or not first_holder.holds:
+    if _is_losing_lock(first_holder) or not first_holder.holds:
         return "wait, and check again", command_for("holders", first_holder)
     logs_hint = f"look at {'its' if len(holders) == 1 else 'their'} logs"
     if is_permanent(first_holder) and first_holder.kind != "key":
@@ -185,7 +185,7 @@ def _next_step(holders: list[Member]) -> tuple[str, str]:
     return f"{logs_hint}, or ask {target_text} to release", command_for("revoke", first_holder)
 
 
-def _of_deadlock(deadlock_links: list[WaitLink]) -> Summary:
+def _summarize_deadlock(deadlock_links: list[WaitLink]) -> Summary:
     """Return the summary of a chain that ends in a deadlock. `deadlock_links` return to a deadlocked process."""
     link = max(deadlock_links, key=lambda candidate: bool(candidate.is_deadlock_certain))
     holder = link.holder
@@ -202,7 +202,7 @@ def _of_deadlock(deadlock_links: list[WaitLink]) -> Summary:
     # Breaking this lock may not be enough.
     if len(deadlock_links) > 1 or link.closes_several_cycles or not holder.holds:
         return Summary(sentences, "see which locks are in the cycle", "zkcoord deadlocks")
-    return Summary(sentences, *_end_deadlock(holder, is_certain))
+    return Summary(sentences, *_deadlock_hint_and_command(holder, is_certain))
 
 
 def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
@@ -221,9 +221,10 @@ def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
     if broken_holders := broken_holders_by_cycle[chosen_index]:
         return Summary(
             (
-                f"In cycle {chosen_index + 1}, {member_in_sentence(broken_holders[0])} {_loss(broken_holders[0])}.",
+                f"In cycle {chosen_index + 1},"
+                f" {member_in_sentence(broken_holders[0])} {_broken_text(broken_holders[0])}.",
             ),
-            *_next_step(broken_holders),
+            *_hint_and_command(broken_holders),
         )
     is_certain = are_certain[chosen_index]
     description = (
@@ -235,7 +236,9 @@ def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
         (step.blocker for step in (cycles[chosen_index][-1], *cycles[chosen_index]) if step.blocker.holds),
         None,
     )
-    return Summary((f"Cycle {chosen_index + 1} {description}.",), *_end_deadlock(holder, is_certain))
+    return Summary(
+        (f"Cycle {chosen_index + 1} {description}.",), *_deadlock_hint_and_command(holder, is_certain)
+    )
 
 
 def summarize_transaction(holder: Member, backend_pid: int | None) -> Summary:

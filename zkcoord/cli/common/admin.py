@@ -82,23 +82,23 @@ lazy from zkcoord.recipes._jobs.slots import RECIPE, SLOT_PREFIX
 MembersAndLimit = tuple[tuple[Member, ...], int | None]
 
 #: The minimum time for reading, in seconds, even if connecting took all of ``--timeout``.
-_LEAST_S = 0.1
+_MIN_READ_S = 0.1
 
 #: The longest wait of `ping` for a connection. It lets the exporter report a failure before Prometheus times out.
-_CONNECT_S = 1.0
+_PING_CONNECT_S = 1.0
 
 #: Seconds that the store gets, after the deadline, to show that it still replies.
-_PROBE_S = 2.0
+_PROBE_TIMEOUT_S = 2.0
 
 #: Two paths count as similar if at least this share of their characters matches.
-_SIMILAR = 0.8
+_MIN_SIMILARITY = 0.8
 
 #: On a terminal, a command that has shown nothing for this long says what it waits for. If a server is down, each
 #: listing takes a second.
 SLOW_S = 1.5
 
 #: By recipe, what to say about a path at which processes wait, although it is not a lock.
-_NO_LOCKS = {
+_NOT_A_LOCK_TEXTS = {
     "work-queue": "a work queue, not a lock: `zkcoord queues` shows its backlog",
     "barrier": "a barrier, not a lock: it is shut, and its waiters continue when a program opens it",
     "double-barrier": "a double barrier, not a lock: its members wait until all have entered, or want to leave",
@@ -133,7 +133,7 @@ def similar_paths(path: str, existing_paths: Collection[str]) -> list[str]:
     """
     by_lowercase = {other.lower(): other for other in sorted(existing_paths)}
     lowercase_path = path.lower()
-    typos = difflib.get_close_matches(lowercase_path, by_lowercase, cutoff=_SIMILAR)
+    typos = difflib.get_close_matches(lowercase_path, by_lowercase, cutoff=_MIN_SIMILARITY)
     last_segment = lowercase_path[lowercase_path.rindex("/") :]
     related = (
         other
@@ -326,13 +326,13 @@ class BaseAdmin(ABC):
 
     def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
         """Yield the queues under `root` that have two members or more. At the deadline, stop and set `is_partial`."""
-        with self._by_deadline():
+        with self._partial_at_deadline():
             yield from self.queues(root, least=2)
 
     def departed_members_or_none(self, members: set[Member]) -> set[Member] | None:
         """Return the subset of `members` that have left. If the deadline passes, set `is_partial` and return None."""
         departed = None
-        with self._by_deadline():
+        with self._partial_at_deadline():
             departed = self.departed_members(members)
         return departed
 
@@ -400,7 +400,7 @@ class BaseAdmin(ABC):
             if has_refused or not self.deadline.is_over:
                 raise
             try:
-                self._probe(_PROBE_S)
+                self._probe(_PROBE_TIMEOUT_S)
             except ConfigError, ConnectionLostError:
                 raise error from error.__cause__
             raise ConnectionLostError(
@@ -409,7 +409,7 @@ class BaseAdmin(ABC):
             ) from error
 
     @contextmanager
-    def _by_deadline(self) -> Iterator[None]:
+    def _partial_at_deadline(self) -> Iterator[None]:
         """If the deadline passes in the ``with`` block, set `is_partial` instead of raising an error."""
         try:
             yield
@@ -488,23 +488,25 @@ class ZkAdmin(BaseAdmin):
         self, settings: CliSettings, coordinator: Coordinator, before_output: Callable[[], object] = bool
     ) -> None:
         super().__init__(settings, coordinator, before_output)
-        self._counted = CountingClient(coordinator.client)
+        self._counting_client = CountingClient(coordinator.client)
         self.client: KazooClient = coordinator.client
         self.coordinator = coordinator
         self._reader: LockReader | None = None  # keeps the locks between refreshes; None before the first
-        self._events: set[str] | None = None  # the names in the history at the last `new_events`
+        self._seen_event_names: set[str] | None = None  # the names in the history at the last `new_events`
         self._event_names: dict[bytes, str] = {}  # the name of each returned event that is still stored
-        self._places: list[str] = []  # the paths of the reservations' records that `locks` has seen
+        self._reservation_record_paths: list[
+            str
+        ] = []  # the paths of the reservations' records that `locks` has seen
         # The znodes that `queues` has seen with a child called "members", as a partitioner has.
-        self._with_members: list[str] = []
+        self._partitioner_candidates: list[str] = []
 
     def count_requests(self) -> None:
         """Make `request_count` count from now on."""
-        self.client = cast(KazooClient, self._counted)
+        self.client = cast(KazooClient, self._counting_client)
 
     @property
     def request_count(self) -> int:
-        return self._counted.requests
+        return self._counting_client.requests
 
     def ping(self, path: str) -> float:
         """
@@ -514,11 +516,11 @@ class ZkAdmin(BaseAdmin):
         The transaction needs a quorum. A server that is cut off from the others still replies to reads, and a leader
         even to a sync.
         """
-        self._counted.client = self.coordinator.connect(min(_CONNECT_S, self._settings.timeout))
+        self._counting_client.client = self.coordinator.connect(min(_PING_CONNECT_S, self._settings.timeout))
         began = clock.now()
         transaction = self.client.transaction()
         transaction.check(path, -1)
-        self._counted.requests += 1
+        self._counting_client.requests += 1
         reply_of(transaction.commit_async(), self.deadline)
         return clock.now() - began
 
@@ -534,9 +536,9 @@ class ZkAdmin(BaseAdmin):
         names = set(
             reply_if_readable(self.client.get_children_async(directory), self.deadline, directory) or ()
         )
-        new_names = () if self._events is None else names - self._events
+        new_names = () if self._seen_event_names is None else names - self._seen_event_names
         nodes = read_nodes(self.client, [f"{directory}/{name}" for name in new_names], self.deadline)
-        self._events = names
+        self._seen_event_names = names
         self._event_names = {data: name for data, name in self._event_names.items() if name in names}
         events = []
         for path, (data, _) in nodes.items():
@@ -559,7 +561,7 @@ class ZkAdmin(BaseAdmin):
         def record_partitioner(path: str, children: list[str]) -> bool:
             """Record a znode that may be a partitioner. Return False: the walk need not yield it."""
             if "members" in children:
-                self._with_members.append(path)
+                self._partitioner_candidates.append(path)
             return False
 
         return iter_queues(
@@ -568,11 +570,11 @@ class ZkAdmin(BaseAdmin):
 
     def partitioner_paths(self, root: str) -> list[str]:
         if self._reader is None:
-            return self._with_members
+            return self._partitioner_candidates
         return [parent(path) for path in self._reader.directories.paths - {root} if path.endswith("/members")]
 
     def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
-        with self._by_deadline():
+        with self._partial_at_deadline():
             yield from iter_queues(
                 self.client, root, self.deadline, self.unreadable, least=2, with_idle_workers=False
             )
@@ -582,13 +584,13 @@ class ZkAdmin(BaseAdmin):
         return sorted(self._reader.directories.work_queues) if self._reader else []
 
     def with_recipe_hint(self, view: View, path: str) -> View:
-        description = _NO_LOCKS.get(recipe_of(self.read_records({path: [path]}).get(path, b"")) or "")
+        description = _NOT_A_LOCK_TEXTS.get(recipe_of(self.read_records({path: [path]}).get(path, b"")) or "")
         return replace(view, empty_text=f"{path_text(path)} is {description}") if description else view
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
         def limits(leaves: list[str]) -> dict[str, int]:
             """Record the reservations' records among childless znodes, and return the limits in the others."""
-            self._places += filter(is_reservation_record, leaves)
+            self._reservation_record_paths += filter(is_reservation_record, leaves)
             return self._idle_limits([path for path in leaves if not is_reservation_record(path)])
 
         return iter_all_locks(
@@ -615,7 +617,9 @@ class ZkAdmin(BaseAdmin):
         The snapshot's time is that of this host, because only a write would show the server's.
         """
         paths = (
-            filter(is_reservation_record, self._reader.directories.paths) if self._reader else self._places
+            filter(is_reservation_record, self._reader.directories.paths)
+            if self._reader
+            else self._reservation_record_paths
         )
         nodes = read_nodes(self.client, paths, self.deadline, are_small=True)
         records = {
@@ -781,7 +785,7 @@ def open_zk_admin(settings: CliSettings) -> Iterator[ZkAdmin]:
     deadline = Deadline(settings.timeout)
     with reporting_slow_wait(settings) as before_output, connected(settings) as coordinator:
         admin = ZkAdmin(settings, coordinator, before_output)
-        admin.deadline.at = deadline.at_least(_LEAST_S).at
+        admin.deadline.at = deadline.at_least(_MIN_READ_S).at
         try:
             with admin.explaining_timeout(), collecting_unreadable(admin.unreadable_znodes):
                 yield admin

@@ -48,7 +48,7 @@ _ARGUMENT = r"(?<![^\s(])(?P<name>auth|acl|ca|certfile|keyfile|keyfile_password|
 _PATH = r"""(?P<path>'/(?:'"'"'|[^'\n])*'|"/[^"\n]*"|(?<!\S)/\S+)"""
 
 #: Matches the first word of the library's errors about a store's URL, which `print_error` replaces with the option.
-_CLIENT = re.compile(r"\A(?:client(?= is | has | lists | must list )|RedisLock(?= needs ))")
+_URL_ERROR_START = re.compile(r"\A(?:client(?= is | has | lists | must list )|RedisLock(?= needs ))")
 
 
 def with_cli_hints(text: str) -> str:
@@ -76,11 +76,11 @@ def print_error(error: BaseException, store_option: str = "--hosts") -> None:
     `store_option` is the option or variable with which the user named the store.
     """
     is_terminal = stderr.structured_sink is None and sys.stderr.isatty()
-    text = with_cli_hints(_in_lines(error)) if is_terminal else explain_for_cli(error)
-    stderr.say(_CLIENT.sub(store_option, text))
+    text = with_cli_hints(_error_as_lines(error)) if is_terminal else explain_for_cli(error)
+    stderr.say(_URL_ERROR_START.sub(store_option, text))
 
 
-def _in_lines(error: BaseException) -> str:
+def _error_as_lines(error: BaseException) -> str:
     """Return the error's text, its notes, and last its hints. A note that is only the path goes before the text."""
     text = str(error) or type(error).__name__
     notes = list(getattr(error, "__notes__", ()))

@@ -35,10 +35,10 @@ from zkcoord.cli.common.views import next_command_hint, path_text
 from zkcoord.errors import ConfigError, ConnectionLostError
 
 #: The maximum number of locks that one operation reads.
-_BATCH = 450
+_READ_BATCH = 450
 
 #: The maximum number of records that one operation deletes, each in a transaction of its own.
-_REMOVED = 50
+_DELETE_BATCH = 50
 
 
 class LeaseAdmin(BaseAdmin):
@@ -65,7 +65,9 @@ class LeaseAdmin(BaseAdmin):
         self._finder: LockFinder | None = None  # lists the held locks; that of the last listing
         self._is_repeated = False  # whether all further listings reuse `_finder`
         self._rows: tuple[LockRow, ...] = ()  # the result of the last `refresh`
-        self._recorded: set[str] | None = None  # the paths with records that the last `job_paths` has found
+        self._paths_with_records: set[str] | None = (
+            None  # the paths with records that the last `job_paths` has found
+        )
 
     def connect(self) -> None:
         """Wait for a first reply. Then restart the deadline, since loading a database driver can be slow."""
@@ -156,24 +158,24 @@ class LeaseAdmin(BaseAdmin):
                 self.server.record_backend.read_many,
                 paths_by_lock={lock: paths_by_lock[lock] for lock in locks},
             )
-            data_by_path |= {path: record.data for path, record in self._ask(read).items()}
+            data_by_path |= {path: record.data for path, record in self._request(read).items()}
         return data_by_path
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
         """Return the paths at which there may be jobs: `root` itself, and each path under it whose lock has records."""
-        names = self._ask(
+        names = self._request(
             partial(self.server.record_backend.list_with_records, prefix=root, is_repeated=is_repeated)
         )
         paths = {name.removesuffix("/lock") for name in names if name.endswith("/lock")}
-        self._recorded = paths
+        self._paths_with_records = paths
         return sorted(_under(root, paths | {root} - {"/"}))
 
     def partitioner_paths(self, root: str) -> list[str]:
         """Return the paths under `root` that may be partitioners. Their records are stored like those of jobs."""
-        if self._recorded is None:
+        if self._paths_with_records is None:
             with suppress(ConfigError):  # a user of plain locks may have no access to records
                 self.job_paths(root, is_repeated=False)
-        return sorted(_under(root, self._recorded or ()))
+        return sorted(_under(root, self._paths_with_records or ()))
 
     def known_paths(self, root: str) -> set[str]:
         """
@@ -181,8 +183,8 @@ class LeaseAdmin(BaseAdmin):
 
         The internal locks of reservations are left out.
         """
-        held = self._ask(partial(self.server.record_backend.list_held, prefix=root))
-        recorded = self._ask(partial(self.server.record_backend.list_with_records, prefix=root))
+        held = self._request(partial(self.server.record_backend.list_held, prefix=root))
+        recorded = self._request(partial(self.server.record_backend.list_with_records, prefix=root))
         job_locks = {name for name in recorded if name.endswith("/lock")}
         locks = {
             name
@@ -204,9 +206,9 @@ class LeaseAdmin(BaseAdmin):
             else partial(backend.list_reservations, prefix=root)
         )
         try:
-            batches = _batches(_under(root, self._ask(find)))
+            batches = _batches(_under(root, self._request(find)))
             snapshots = [
-                self._ask(partial(backend.read_reservations, queue_locks=batch)) for batch in batches
+                self._request(partial(backend.read_reservations, queue_locks=batch)) for batch in batches
             ]
         except ConfigError:  # a user of plain locks may lack the permissions for records
             if self._finder is None:
@@ -231,9 +233,9 @@ class LeaseAdmin(BaseAdmin):
                 remove_record(connection, queue_lock_of(path), path, records[path].version) for path in paths
             ]
 
-        for paths in _batches(records, _REMOVED):
+        for paths in _batches(records, _DELETE_BATCH):
             self.reset_deadline()
-            yield from zip(paths, self._ask(partial(remove, paths=paths)), strict=True)
+            yield from zip(paths, self._request(partial(remove, paths=paths)), strict=True)
 
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
         """Read all locks under `root` for `rows` and `wait_graph`. There are no partial results to yield."""
@@ -253,7 +255,7 @@ class LeaseAdmin(BaseAdmin):
 
     def remove_limit(self, path: str) -> bool:
         """Delete the limit of a semaphore. Return False, and keep the limit, if it has holders or waiters."""
-        return self._ask(stored_participants_at(self.server.current_renewer(), path).remove_limit)
+        return self._request(stored_participants_at(self.server.current_renewer(), path).remove_limit)
 
     def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
         """Break a hold; return False if it was already released. These stores cannot revoke, so `verb` is ignored."""
@@ -263,7 +265,7 @@ class LeaseAdmin(BaseAdmin):
         if self._finder is not None:
             self._finder.close()
 
-    def _ask[T](self, operation: Callable[[Any], T]) -> T:
+    def _request[T](self, operation: Callable[[Any], T]) -> T:
         """
         Call `operation` with a connection, and return its result. Failed attempts are repeated until the deadline.
         """
@@ -278,13 +280,13 @@ class LeaseAdmin(BaseAdmin):
                 store, self.server.record_backend, root, is_repeated
             )
         yield from self._read(
-            path for path in _under(root, self._ask(self._finder.list_held)) if not is_name_lock(path)
+            path for path in _under(root, self._request(self._finder.list_held)) if not is_name_lock(path)
         )
 
     def _read(self, locks: Iterable[str]) -> Iterator[LockRow]:
         """Read the locks at these paths, in sorted batches, and yield each lock that has members or a limit."""
         for names in _batches(locks):
-            for path, listing in self._ask(
+            for path, listing in self._request(
                 partial(self.server.record_backend.read_queues, names=names)
             ).items():
                 entries, limit = queue_and_limit_of(path, listing)
@@ -309,9 +311,9 @@ class LeaseAdmin(BaseAdmin):
 
 
 def _batches(paths: Iterable[str], size: int = 0) -> Iterator[list[str]]:
-    """Sort the paths, and split them into lists of at most `size`; 0 means `_BATCH`."""
+    """Sort the paths, and split them into lists of at most `size`; 0 means `_READ_BATCH`."""
     ordered = sorted(paths)
-    size = size or _BATCH
+    size = size or _READ_BATCH
     return (ordered[start : start + size] for start in range(0, len(ordered), size))
 
 

@@ -20,46 +20,49 @@ _LOGINS = (
     r"(rediss?|valkeys?)://()([^:/]+)@(\w*)",
 )
 #: The pattern for a password in a URL's query. Its groups are the option's name with "=", and the password.
-_OPTION = r"(?i)[?&;](\w*(?:password|passwd|pwd)=)([^&]+)"
+_QUERY_PASSWORD = r"(?i)[?&;](\w*(?:password|passwd|pwd)=)([^&]+)"
 
 #: The rest of a word, up to the end of a JSON string or a terminal's escape sequence.
-_REST = r'(?:\\.|[^\s"\\\x1b])+'
+_REST_OF_WORD = r'(?:\\.|[^\s"\\\x1b])+'
 
 
 @contextmanager
 def masking_passwords(urls: Iterable[str]) -> Iterator[None]:
     """Replace the passwords of these URLs with stars on stdout and stderr."""
-    patterns = [re.compile(pattern) for url in urls for pattern in _patterns(url)]
-    with redirect_stdout(_Masked(sys.stdout, patterns)), redirect_stderr(_Masked(sys.stderr, patterns)):
+    patterns = [re.compile(pattern) for url in urls for pattern in _password_patterns(url)]
+    with (
+        redirect_stdout(_MaskingStream(sys.stdout, patterns)),
+        redirect_stderr(_MaskingStream(sys.stderr, patterns)),
+    ):
         yield
 
 
 def masked(text: str) -> str:
     """Hide the passwords in a message that bypasses `sys.stdout` and `sys.stderr`, if `masking_passwords` is active."""
     stream: object = sys.stderr
-    return stream.mask(text) if isinstance(stream, _Masked) else text
+    return stream.mask(text) if isinstance(stream, _MaskingStream) else text
 
 
 def unmasked_stdout() -> TextIO:
     """Return stdout without the mask, for names that a program may pass to another command."""
     stream: object = sys.stdout
-    return stream.exact if isinstance(stream, _Masked) else sys.stdout
+    return stream.exact if isinstance(stream, _MaskingStream) else sys.stdout
 
 
-def _patterns(url: str) -> Iterator[str]:
+def _password_patterns(url: str) -> Iterator[str]:
     """Yield a pattern for each way in which a password is printed. Its group is the text before the password."""
     for login in _LOGINS:
         for parts in re.findall(login, url):
             scheme, user, password, host = map(re.escape, parts)
             yield f"({user}){password}(?=@)"
             # Paths lose their double slashes, messages escape characters, and both ends can be truncated.
-            yield rf"({scheme}:/+{user})(?:\S+(?=@{host})|{_REST})"
+            yield rf"({scheme}:/+{user})(?:\S+(?=@{host})|{_REST_OF_WORD})"
             yield rf"(…)\S+(?=@{host})"
-    for option, password in re.findall(_OPTION, url):
-        yield f"({option})(?:{re.escape(password)}|{_REST})"
+    for option, password in re.findall(_QUERY_PASSWORD, url):
+        yield f"({option})(?:{re.escape(password)}|{_REST_OF_WORD})"
 
 
-class _Masked:
+class _MaskingStream:
     """Wraps a text stream, and replaces passwords with stars in all that is written. `exact` is the wrapped stream."""
 
     def __init__(self, stream: TextIO, patterns: list[re.Pattern[str]]) -> None:

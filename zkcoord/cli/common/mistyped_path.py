@@ -20,10 +20,10 @@ from zkcoord.cli.common.views import path_text
 from zkcoord.errors import ConnectionLostError
 
 #: The longest time for the requests and the comparisons together, in seconds.
-_LIMIT_S = 0.5
+_TIMEOUT_S = 0.5
 
 #: Two names count as similar if at least this share of their characters matches.
-_SIMILAR = 0.75
+_MIN_SIMILARITY = 0.75
 
 
 def suggest_spelling(settings: CliSettings, admin: BaseAdmin, path: str) -> None:
@@ -35,12 +35,12 @@ def suggest_spelling(settings: CliSettings, admin: BaseAdmin, path: str) -> None
     ):
         return
     with suppress(ConnectionLostError):  # this is only a hint
-        suggestion = _nearest(admin.client, path, admin.deadline.within(_LIMIT_S))
+        suggestion = _most_similar_path(admin.client, path, admin.deadline.within(_TIMEOUT_S))
         if suggestion and suggestion != path:
             click.echo(f"hint: did you mean {path_text(suggestion)}?", err=True)
 
 
-def _nearest(client: KazooClient, path: str, deadline: Deadline) -> str | None:
+def _most_similar_path(client: KazooClient, path: str, deadline: Deadline) -> str | None:
     """
     Return `path` with each segment that does not exist replaced by the most similar one that does.
 
@@ -52,7 +52,7 @@ def _nearest(client: KazooClient, path: str, deadline: Deadline) -> str | None:
             children = reply_if_readable(client.get_children_async(corrected or "/"), deadline) or ()
             by_lowercase = {child.lower(): child for child in children}
             candidates = takewhile(lambda _: not deadline.is_over, by_lowercase)
-            similar = get_close_matches(name.lower(), candidates, n=1, cutoff=_SIMILAR)
+            similar = get_close_matches(name.lower(), candidates, n=1, cutoff=_MIN_SIMILARITY)
             if not similar or deadline.is_over:
                 return None
             name = by_lowercase[similar[0]]

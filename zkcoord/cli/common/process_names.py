@@ -15,10 +15,10 @@ from rich.cells import cell_len, set_cell_size
 from zkcoord.cli.common.columns import ProcessCell
 
 #: The minimum number of characters to keep at a name's end: the length of the random suffix of a pod's name.
-_END = 5
+_MIN_END_WIDTH = 5
 
 #: A name that is cut to fewer columns than this is hard to recognize.
-_RECOGNIZABLE = 15
+_MIN_NAME_WIDTH = 15
 
 #: Matches an IP address, which may have dots but has no domain.
 _ADDRESS = re.compile(r"[\d.]+|.*:.*")
@@ -29,13 +29,13 @@ class ProcessNames:
 
     def __init__(self) -> None:
         self._hosts: set[str] = set()
-        self._sharing: Counter[str] = Counter()  # by prefix, such as "db.eu": how many hosts have it
+        self._hosts_by_prefix: Counter[str] = Counter()  # by prefix, such as "db.eu": how many hosts have it
 
     def add_processes(self, processes: Iterable[ProcessCell]) -> None:
         """Register hosts, so that no other host is shortened to a prefix that they share."""
         for host in {process.name for process in processes if process.is_host} - self._hosts:
             self._hosts.add(host)
-            self._sharing.update(_beginnings(host))
+            self._hosts_by_prefix.update(_prefixes(host))
 
     def widths(self, processes: Iterable[ProcessCell], *, with_state: bool) -> tuple[int, int, int]:
         """
@@ -51,7 +51,7 @@ class ProcessNames:
         distinct_names = set(names.values())
         name_width = next(
             name_width
-            for name_width in count(_RECOGNIZABLE)
+            for name_width in count(_MIN_NAME_WIDTH)
             if len({_cut_middle(name, name_width) for name in distinct_names}) == len(distinct_names)
         )
         for process, name in names.items():
@@ -84,20 +84,25 @@ class ProcessNames:
         host = process.name
         if not process.is_host or "." not in host or _ADDRESS.fullmatch(host):
             return host
-        return next((prefix for prefix in _beginnings(host) if prefix and self._sharing[prefix] == 1), host)
+        return next(
+            (prefix for prefix in _prefixes(host) if prefix and self._hosts_by_prefix[prefix] == 1), host
+        )
 
 
-def _beginnings(host: str) -> Iterable[str]:
+def _prefixes(host: str) -> Iterable[str]:
     """Return the prefixes of a host: "db", "db.eu" and "db.eu.example" for "db.eu.example"."""
     return accumulate(host.split("."), "{}.{}".format)
 
 
 def _cut_middle(name: str, width: int) -> str:
-    """Fit a name into `width` columns by replacing its middle with "…". Its end gets a third, or at least `_END`."""
+    """
+    Fit a name into `width` columns by replacing its middle with "…". Its end gets a third, or at least
+    `_MIN_END_WIDTH`.
+    """
     if cell_len(name) <= width:
         return name
     available = max(0, width - 1)
-    end_width = min(available, max(_END, available // 3))
+    end_width = min(available, max(_MIN_END_WIDTH, available // 3))
     end = name[len(name) - end_width :]
     while cell_len(end) > end_width:  # some characters are two columns wide
         end = end[1:]

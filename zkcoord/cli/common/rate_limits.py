@@ -15,7 +15,7 @@ from zkcoord._lock.reservation_records import PAUSE_PREFIX, RecordsSnapshot
 from zkcoord.errors import QueueConflictError
 lazy from zkcoord.recipes._rate_limit.record import is_rate_record
 lazy from zkcoord.recipes._rate_limit.usage import WindowUsage, usage_of
-lazy from zkcoord.recipes._reservation.places import starter_of
+lazy from zkcoord.recipes._reservation.places import process_of_start_holder
 
 #: The maximum length of an error's text, which contains a path twice.
 _MAX_ERROR_LENGTH = 2_500
@@ -57,7 +57,7 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
     """
     records = [member for member in holders if is_rate_record(_record_path(member))]
     # Release 2.3.0 stored each start in a record of its own.
-    old_starts = [member for member in holders if starter_of(member.label)]
+    old_starts = [member for member in holders if process_of_start_holder(member.label)]
     program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
     # Any of these three kinds of record marks the reservation as a rate limit.
     evidence = records or old_starts or program_pauses

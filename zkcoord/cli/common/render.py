@@ -26,7 +26,7 @@ from zkcoord.cli.common.views import MAX_PATH_LENGTH, Summary, View, ViewRow
 _FILE_WIDTH = 160
 
 #: The maximum number of rows in a chunk. A table's columns are chosen by its first chunk.
-_CHUNK = 500
+_CHUNK_ROWS = 500
 #: Seconds after which the next row ends a chunk, even if the chunk is not full.
 _CHUNK_S = 0.5
 
@@ -48,10 +48,10 @@ _ROOMY = _WidthLimits(30, 48, keeps_processes=True)
 #: The limits for a column of `ColumnPriority.USEFUL` or `ColumnPriority.IMPORTANT`.
 _TIGHT = _WidthLimits(14, 48)
 #: The limits for a column of `ColumnPriority.NEEDED`.
-_LEAST = _WidthLimits(0, 10)
+_NARROWEST = _WidthLimits(0, 10)
 
 #: The limits that are applied, one after another, to a table that is too wide.
-_STEPS = (_ROOMY, _TIGHT, _WidthLimits(10, 48), _WidthLimits(10, 10), _LEAST)
+_SHRINK_LIMITS = (_ROOMY, _TIGHT, _WidthLimits(10, 48), _WidthLimits(10, 10), _NARROWEST)
 
 
 class _ColumnWidths(NamedTuple):
@@ -99,8 +99,12 @@ def show(
         begin()
 
     if output == "json":
-        return _json(chunks())
-    count = _table(view, chunks(), is_wide=output == "wide") if is_table(output) else _plain(view, chunks())
+        return _print_json(chunks())
+    count = (
+        _print_table(view, chunks(), is_wide=output == "wide")
+        if is_table(output)
+        else _print_plain(view, chunks())
+    )
     if not count:
         missing = ": there is no such path now" if is_missing() else ""
         print(f"{view.empty_text}{missing}", file=sys.stderr)
@@ -112,7 +116,7 @@ def is_table(output: str | None) -> bool:
     return output in ("table", "wide") or (output is None and sys.stdout.isatty())
 
 
-def _json(chunks: Iterable[_Chunk]) -> int:
+def _print_json(chunks: Iterable[_Chunk]) -> int:
     """Print the rows as a JSON list, and return their number."""
     count = 0
     try:
@@ -131,7 +135,7 @@ def _json(chunks: Iterable[_Chunk]) -> int:
     return count
 
 
-def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
+def _print_plain(view: View, chunks: Iterable[_Chunk]) -> int:
     """Print the headings and the rows as tab-separated lines, and return the number of rows. No rows, no headings."""
     count = 0
     for chunk in chunks:
@@ -144,7 +148,7 @@ def _plain(view: View, chunks: Iterable[_Chunk]) -> int:
     return count
 
 
-def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
+def _print_table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
     """
     Print the rows as a table, and return their number.
 
@@ -174,12 +178,12 @@ def _table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
         sys.stdout.flush()
         sys.stderr.writelines(f"in full: {path}\n" for path in table.cut_paths)
     if view.summary:
-        sys.stdout.writelines(line + "\n" for line in _answer_lines(view.summary, console.width))
+        sys.stdout.writelines(line + "\n" for line in _summary_lines(view.summary, console.width))
         sys.stdout.flush()
     return count
 
 
-def _answer_lines(summary: Summary, width: int) -> Iterator[str]:
+def _summary_lines(summary: Summary, width: int) -> Iterator[str]:
     """Yield the lines of a summary, wrapped to `width`. Hosts, paths and the command are not broken, for copying."""
     yield ""
     for sentence in summary.sentences:
@@ -207,7 +211,7 @@ class TableLayout:
     def __init__(self, columns: Sequence[Column], width: int) -> None:
         self._columns = columns
         self._width = width
-        self._is_short = False  # whether the rows' `short_cells` are used
+        self._uses_short_cells = False  # whether the rows' `short_cells` are used
         self._names = ProcessNames()
         self._sizes: dict[Column, _ColumnWidths] = {}  # the greatest widths of all rows so far
         self.details: list[str] = []
@@ -230,17 +234,18 @@ class TableLayout:
         def fits(columns: list[Column], limits: _WidthLimits) -> bool:
             column_sizes = sizes[_lacks_liveness(columns)]
             return (
-                _total([_within(column, column_sizes[column], limits) for column in columns]) <= self._width
+                _table_width([_width_within(column, column_sizes[column], limits) for column in columns])
+                <= self._width
             )
 
         main_columns = [column for column in offered if column.priority > ColumnPriority.DETAIL]
         if any(row.short_cells for row in rows) and not fits(main_columns, _ROOMY):
-            self._is_short = True
+            self._uses_short_cells = True
             cells = self._cells(offered, rows)
             sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
         chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
         # If not even the needed columns fit, drop them from the right, and processes last.
-        while len(chosen) > 1 and not fits(chosen, _LEAST):
+        while len(chosen) > 1 and not fits(chosen, _NARROWEST):
             chosen.remove(min(reversed(chosen), key=lambda column: column.kind is ColumnKind.PROCESS))
         others = (column for column in offered if column.priority < ColumnPriority.NEEDED)
         for column in sorted(others, key=lambda column: (column in empty, -column.priority)):
@@ -271,10 +276,10 @@ class TableLayout:
                 [set_cell_size(text, width) for text in (truncate(column.heading, width), *texts)]
             )
         for index in sorted(cut_cells):
-            self._note(rows[index], cut_cells[index])
+            self._record_cut_row(rows[index], cut_cells[index])
         return [(" " * _GAP).join(row) for row in zip(*padded_columns, strict=True)]
 
-    def _note(self, row: ViewRow, cut_cells: dict[Column, str]) -> None:
+    def _record_cut_row(self, row: ViewRow, cut_cells: dict[Column, str]) -> None:
         """Add the details and the full paths of a row that was cut to `details` and `cut_paths`."""
         if row.details:
             first_line, *other_lines = row.details.splitlines()
@@ -287,7 +292,7 @@ class TableLayout:
     def _cells(self, columns: Sequence[Column], entries: list[ViewRow]) -> dict[Column, list[object]]:
         """Return the cells of each column, with "-" for an empty one. Also register the hosts among them."""
         cells_by_row = [
-            {**entry.cells, **entry.table_cells, **(entry.short_cells if self._is_short else {})}
+            {**entry.cells, **entry.table_cells, **(entry.short_cells if self._uses_short_cells else {})}
             for entry in entries
         ]
         cells: dict[Column, list[object]] = {}
@@ -323,7 +328,7 @@ def _lacks_liveness(columns: Iterable[Column]) -> bool:
     return all(column.kind is not ColumnKind.LIVENESS for column in columns)
 
 
-def _within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
+def _width_within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
     """Return the width of a column whose cells are cut to these limits, but not below its heading."""
     process_width = size.whole if limits.keeps_processes else size.least
     limit = {
@@ -336,13 +341,17 @@ def _within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
 
 def _fit(sizes: dict[Column, _ColumnWidths], width: int) -> dict[Column, int]:
     """Return the width of each column: that of its longest cell, or less, so that the table fits into `width`."""
-    keeps_domains = _total([_within(column, size, _ROOMY) for column, size in sizes.items()]) <= width
+    keeps_domains = (
+        _table_width([_width_within(column, size, _ROOMY) for column, size in sizes.items()]) <= width
+    )
     widths = {
         column: min(width, max(len(column.heading), size.whole if keeps_domains else size.without_domains))
         for column, size in sizes.items()
     }
-    for limits in _STEPS:
-        _shrink(widths, {column: _within(column, size, limits) for column, size in sizes.items()}, width)
+    for limits in _SHRINK_LIMITS:
+        _shrink(
+            widths, {column: _width_within(column, size, limits) for column, size in sizes.items()}, width
+        )
     # Rows after the first chunk can still be too wide. Then cut down to one character, and processes last.
     for kinds in ((ColumnKind.TEXT, ColumnKind.PATH), (ColumnKind.PROCESS,)):
         _shrink(widths, {column: 1 for column in sizes if column.kind in kinds}, width)
@@ -355,7 +364,7 @@ def _shrink(widths: dict[Column, int], min_widths: dict[Column, int], width: int
 
     No column becomes narrower than its minimum.
     """
-    for _ in range(_total([*widths.values()]) - width):
+    for _ in range(_table_width([*widths.values()]) - width):
         if not (shrinkable := [column for column in min_widths if widths[column] > min_widths[column]]):
             return
         widths[max(shrinkable, key=widths.__getitem__)] -= 1
@@ -373,7 +382,7 @@ def truncate(text: str, width: int, *, keeps_end: bool = False) -> str:
     return "…" + text
 
 
-def _total(widths: list[int]) -> int:
+def _table_width(widths: list[int]) -> int:
     """Return the width of a table with columns of these widths, including the gaps."""
     return sum(widths) + _GAP * (len(widths) - 1)
 
@@ -401,7 +410,7 @@ def _chunks(rows: Iterable[ViewRow], *, is_quick: bool = False) -> Iterator[_Chu
         for row in rows:
             chunk.append(row)
             began = clock.now() if began is None else began
-            if len(chunk) >= _CHUNK or clock.now() - began > _CHUNK_S:
+            if len(chunk) >= _CHUNK_ROWS or clock.now() - began > _CHUNK_S:
                 yield _Chunk(chunk)
                 chunk = []
                 began = clock.now()

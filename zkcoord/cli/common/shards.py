@@ -16,7 +16,7 @@ from zkcoord.cli.common.views import Json, path_text
 from zkcoord.errors import ConfigError, shell_word
 
 #: The maximum number of unowned shards that a message names.
-_NAMED = 5
+_MAX_NAMED_SHARDS = 5
 
 
 class ShardOwnership(NamedTuple):
@@ -38,8 +38,12 @@ class ShardOwnership(NamedTuple):
             return counts
         if not self.owned:
             return f"{counts}: look at the members' logs; if it is retired: zkcoord forget {shell_word(self.path)}"
-        names = ", ".join(path.rpartition("/")[2] for path in self.unowned[:_NAMED])
-        others = f" and {len(self.unowned) - _NAMED} more" if len(self.unowned) > _NAMED else ""
+        names = ", ".join(path.rpartition("/")[2] for path in self.unowned[:_MAX_NAMED_SHARDS])
+        others = (
+            f" and {len(self.unowned) - _MAX_NAMED_SHARDS} more"
+            if len(self.unowned) > _MAX_NAMED_SHARDS
+            else ""
+        )
         return f"{counts}; nobody has {names}{others}: look at the members' logs"
 
     @property

@@ -70,13 +70,13 @@ class _RunByHand(SlotRun):
         except ConfigError as error:
             # The usual hint of this error would change the job's schedule for all hosts.
             if is_schedule_mismatch(error, self.job.path):
-                raise self._other_schedule(self._retry_until_reply(self._history)) from None
+                raise self._schedule_mismatch_error(self._retry_until_reply(self._read_history)) from None
             raise
 
     def request_slot(self, again: bool) -> SlotProgress:
         """Record that the slot is due, and return its progress. The first call adopts the stored schedule's text."""
         if not again:
-            self._use_stored_spelling(self._retry_until_reply(self._history))
+            self._use_stored_spelling(self._retry_until_reply(self._read_history))
         return super().request_slot(again)
 
     def report_not_run(self, text: str, result: CallResult) -> None:
@@ -92,7 +92,7 @@ class _RunByHand(SlotRun):
         general_hint = how_to_rerun(self.job.path, self.slot)
         super()._say_failed(text.replace(general_hint, "to run it again, add --again"))
 
-    def _history(self, timeout: float) -> JobHistory:
+    def _read_history(self, timeout: float) -> JobHistory:
         """Read the job's stored schedule and attempts. The result is empty for a new job."""
         with suppress(ConfigError):  # The job is new; `request_slot` raises any other error again.
             return self.job.read_history(Deadline(timeout))
@@ -110,7 +110,7 @@ class _RunByHand(SlotRun):
                 plan = replace(plan, zone=history.plan.zone, offset_s=None)
             self.slot = replace(self.slot, schedule=history.schedule, plan=plan)
 
-    def _other_schedule(self, history: JobHistory) -> ConfigError:
+    def _schedule_mismatch_error(self, history: JobHistory) -> ConfigError:
         """Return the error for a job whose stored schedule, in `history`, differs from the one in this crontab."""
         table = parse_schedule(self.slot.text)
         zone = history.plan and history.plan.zone

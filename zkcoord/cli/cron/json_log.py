@@ -15,7 +15,7 @@ from zkcoord.cli.cron.output import write_lines
 from zkcoord.errors import ConfigError
 
 #: The first keys of each object, and their defaults.
-_FIRST = {"time": None, "level": "warning", "event": "cron.message", "job": None, "slot": None}
+_LEADING_FIELDS = {"time": None, "level": "warning", "event": "cron.message", "job": None, "slot": None}
 
 
 class JsonLog(logging.Handler):
@@ -25,7 +25,7 @@ class JsonLog(logging.Handler):
         super().__init__(logging.WARNING)
         processors: list[Any] = [
             structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
-            lambda _logger, _method, fields: _FIRST | fields,
+            lambda _logger, _method, fields: _LEADING_FIELDS | fields,
             structlog.processors.JSONRenderer(),
         ]
         self._log = structlog.BoundLogger(structlog.ReturnLogger(), processors, {})

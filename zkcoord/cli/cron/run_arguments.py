@@ -23,7 +23,7 @@ from zkcoord.cli.run.slots import SlotOptions
 from zkcoord.errors import ConfigError
 
 #: The options of `run` that a job's comment may not have, each with the reason.
-_DECIDED = {
+_REFUSED_OPTIONS = {
     "slot": "the line gives the schedule",
     "slot_name": "the line gives the schedule",
     "again": "each host would run the job",
@@ -97,17 +97,17 @@ def run_arguments_for(
     option_variables = {
         name: _native(line.variables[name]) for name in _variables_read_by(parser) if name in line.variables
     }
-    settings = replace(cron_settings, given=dict(cron_settings.given))
+    settings = replace(cron_settings, is_from_command_line=dict(cron_settings.is_from_command_line))
     try:
         with _environment(option_variables):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
             inherited = inherited_environment()
             directory = os.path.expanduser(_native(line.variables.get(DIRECTORY_VARIABLE, ""))) or None
-        if not settings.given.get("hosts"):  # --hosts is on no command line
+        if not settings.is_from_command_line.get("hosts"):  # --hosts is on no command line
             check_spelling(line.variables)
             if option_variables.get(HOSTS_VARIABLE) == "":  # click treats an empty variable as unset
                 raise ConfigError(f"{HOSTS_VARIABLE} is empty: name the servers, or delete that line")
-        for name, reason in _DECIDED.items():
+        for name, reason in _REFUSED_OPTIONS.items():
             if values.pop(name):
                 raise ConfigError(f"leave out --{name.replace('_', '-')}: {reason}")
         job_catch_up = values.pop("catch_up")

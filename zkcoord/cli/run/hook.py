@@ -17,7 +17,7 @@ from zkcoord.cli.run.loop import LockHolder, inherited_environment
 #: Seconds from TERM to KILL.
 _GRACE_S = 2.0
 #: Seconds between two polls of the hook's process.
-_LOOK_S = 0.02
+_POLL_S = 0.02
 
 
 def run_hook(
@@ -53,7 +53,7 @@ def run_hook(
     deadline = clock.deadline_in(timeout_s)
     stop_reason = None
     while stop_reason is None and hook.poll() is None:
-        signals, _ = lock_holder.signal_waiter.wait(_LOOK_S)
+        signals, _ = lock_holder.signal_waiter.wait(_POLL_S)
         if not all(map(lock_holder.defers_signal, TERMINATING_SIGNALS.intersection(signals))):
             stop_reason = "zkcoord got a signal"
         elif clock.now() >= deadline:

@@ -27,7 +27,7 @@ _INTERPRETER = re.compile(r"(python|pypy|perl|ruby|node|php|bash|dash|ksh|zsh|sh
 
 #: For each interpreter: the letters of its known options without a value, and of those with a value. After any other
 #: option, the next word may be program text or an argument, and contain a secret.
-_OPTIONS = {
+_INTERPRETER_OPTIONS = {
     "python": ("bBdEiIOPqRsSuvx", "WX"),
     "pypy": ("bBdEiIOPqRsSuvx", "WX"),
     "perl": ("anpstTuUwWS", "IMm"),
@@ -36,7 +36,7 @@ _OPTIONS = {
     "php": ("nq", "cdz"),
 }
 #: The same two sets of letters for shells.
-_OF_SHELLS = ("abefhiklmnprtuvxBCEHPT", "oO")
+_SHELL_OPTIONS = ("abefhiklmnprtuvxBCEHPT", "oO")
 
 #: Builtins that only prepare the shell for the work of a line.
 _PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask"))
@@ -45,19 +45,22 @@ _PREPARATION = frozenset((".", "cd", "export", "set", "source", "ulimit", "umask
 _VARIABLE = re.compile(r"[^/=]+=")
 
 #: One character that cannot open or close anything, or a harmless escape.
-_QUOTED = r"""(?:[^'"`\\(){}#]|\\[%\w])"""
+_SAFE_CHARACTER = r"""(?:[^'"`\\(){}#]|\\[%\w])"""
 #: A sequence of such characters, in or outside quotes.
-_PLAIN = rf"""(?:{_QUOTED}|'{_QUOTED}*+'|"{_QUOTED}*+")*+"""
+_SAFE_TEXT = rf"""(?:{_SAFE_CHARACTER}|'{_SAFE_CHARACTER}*+'|"{_SAFE_CHARACTER}*+")*+"""
 #: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment.
-_EXPANSION = re.compile(rf"\$\{{(?!\w+\}}){_PLAIN}\}}|\$\((?![^()]*\bcase\b){_PLAIN}\)|`{_PLAIN}`")
+_EXPANSION = re.compile(
+    rf"\$\{{(?!\w+\}}){_SAFE_TEXT}\}}|\$\((?![^()]*\bcase\b){_SAFE_TEXT}\)|`{_SAFE_TEXT}`"
+)
 
 #: The beginning of any other expansion, or of an array. Only a shell can find its end.
 _OPENING = re.compile(r"\$\{(?!\w+\})|\$['\[]|`|(?<=[^\s&|;(])\(")
 
 #: The maximum length of a label.
-_LENGTH = 60
+_MAX_LABEL_LENGTH = 60
 
-#: How many words of a command are examined. This limits the recursion, since `_name` calls itself for each starter.
+#: How many words of a command are examined. This limits the recursion, since `_program_name` calls itself for each
+#: starter.
 _MAX_WORDS = 500
 
 
@@ -74,7 +77,7 @@ def label_of(command: Sequence[str], *, is_shell: bool = False) -> str | None:
         words, is_whole = _shell_words(" ".join(command))
         words = _after_preparation(words)
     words = words[:_MAX_WORDS]
-    return os.path.basename(_name(words))[:_LENGTH] or (None if is_whole else "sh")
+    return os.path.basename(_program_name(words))[:_MAX_LABEL_LENGTH] or (None if is_whole else "sh")
 
 
 def without_expansions(line: str) -> tuple[str, bool]:
@@ -117,7 +120,7 @@ def _does_work(words: list[str]) -> bool:
     return first not in _PREPARATION and first.strip("()`") not in ("&&", ";")
 
 
-def _name(words: list[str]) -> str:
+def _program_name(words: list[str]) -> str:
     """Return the script or program that finally runs, behind any assignments and starters; "" if there is none."""
     while words and _VARIABLE.match(words[0]):
         words = words[1:]
@@ -126,18 +129,18 @@ def _name(words: list[str]) -> str:
     program = os.path.basename(words[0])
     if program in _STARTERS:
         letters_with_value, argument_count = _STARTERS[program]
-        arguments = _arguments(words[1:], letters_with_value)
+        arguments = _after_options(words[1:], letters_with_value)
         options = words[1 : len(words) - len(arguments)]
         if program == "env" and any(re.match(r"-\w*S|--split", option) for option in options):
             return program  # one word contains the whole command line
-        return _name(arguments[argument_count:]) or program
+        return _program_name(arguments[argument_count:]) or program
     return _script(program, words[1:]) if _INTERPRETER.match(program) else program
 
 
 def _script(program: str, words: list[str]) -> str:
     """Return the script or Python module that the interpreter `program` runs; if in doubt, `program` itself."""
     kind = program.rstrip("0123456789.")
-    flags, letters_with_value = _OPTIONS.get(kind, _OF_SHELLS)
+    flags, letters_with_value = _INTERPRETER_OPTIONS.get(kind, _SHELL_OPTIONS)
     while words and words[0].startswith("-"):
         option = words[0]
         words = words[1:]
@@ -157,7 +160,7 @@ def _script(program: str, words: list[str]) -> str:
     return words[0] if words else program
 
 
-def _arguments(words: list[str], letters_with_value: str) -> list[str]:
+def _after_options(words: list[str], letters_with_value: str) -> list[str]:
     """Return the words after the leading options. The options in `letters_with_value` take the next word as well."""
     while words and words[0].startswith("-"):
         option = words[0]

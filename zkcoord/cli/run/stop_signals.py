@@ -58,11 +58,11 @@ class SignalClassifier:
         self._command = command
         self._supervisor = os.getpid()
         # The senders whose signals always count: the ancestors, and 0, the kernel, which signals for the terminal.
-        self._above = {0, *ancestors(self._supervisor)}
-        self._counts_strangers = not lets_finish  # whether other senders outside the job count, too
+        self._ancestor_pids = {0, *ancestors(self._supervisor)}
+        self._counts_other_senders = not lets_finish  # whether other senders outside the job count, too
         self._group: int | None = None  # the only group that gets the signals too; None = the whole job does
         self._ignored: frozenset[int] = frozenset()  # the signals that the job ignored at the last poll
-        self._dismissal: int | None = None  # the witness exits when this pipe is closed
+        self._witness_stop_pipe: int | None = None  # the witness exits when this pipe is closed
 
     def on_forwarded(self, number: int, recipients: list[ProcessInfo]) -> None:
         """
@@ -97,14 +97,16 @@ class SignalClassifier:
         ignored_now = ignored_by_all(TERMINATING_SIGNALS, self._command, self._supervisor, self._group)
         self._ignored = ignored_before if ignored_now is None else ignored_now
         while pending := _platform.pop_pending_signal(*TERMINATING_SIGNALS):
-            if pending.si_signo not in ignored_before & self._ignored and self._counts(pending.si_pid):
+            if pending.si_signo not in ignored_before & self._ignored and self._is_outside_sender(
+                pending.si_pid
+            ):
                 self.stopped_by = pending.si_signo
 
-    def _counts(self, sender: int) -> bool:
+    def _is_outside_sender(self, sender: int) -> bool:
         """Return whether a signal from the process `sender` counts as coming from outside the job."""
-        if sender in self._above:
+        if sender in self._ancestor_pids:
             return True
-        return self._counts_strangers and self._supervisor not in ancestors(sender)
+        return self._counts_other_senders and self._supervisor not in ancestors(sender)
 
     # --- the witness
 
@@ -115,12 +117,12 @@ class SignalClassifier:
         Its exit code is the signal that has stopped the job, or 0. Raises `OSError` if no process can be created, or
         the command has already left its group.
         """
-        reader, self._dismissal = os.pipe()
+        reader, self._witness_stop_pipe = os.pipe()
         try:
             self.witness = os.fork()
             if self.witness == 0:
                 try:
-                    os.close(self._dismissal)
+                    os.close(self._witness_stop_pipe)
                     to_close.close()
                     self._listen_in_group(reader)
                 finally:
@@ -132,7 +134,7 @@ class SignalClassifier:
     def _listen_in_group(self, dismissal: int) -> None:
         """In the witness: poll until a signal has stopped the job, or the pipe `dismissal` is closed."""
         self._group = self._command
-        self._counts_strangers = False
+        self._counts_other_senders = False
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         # Only Linux keeps a blocked signal pending while it is ignored.
         for number in () if _platform.IS_LINUX else TERMINATING_SIGNALS:
@@ -155,7 +157,7 @@ class SignalClassifier:
             self.witness = 0
         elif pid == self._command:
             self.poll()
-            if self._dismissal is not None:
-                os.close(self._dismissal)
+            if self._witness_stop_pipe is not None:
+                os.close(self._witness_stop_pipe)
             if self.witness:
                 send_signal(self.witness, signal.SIGCONT)  # the job may have stopped its whole group

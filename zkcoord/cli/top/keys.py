@@ -109,15 +109,15 @@ class Controls:
         """Handle a key, which is a character or a name such as "up", "enter" or "escape"."""
         self.message = ""
         if self.input_text is not None:
-            self._type(key, self.input_text)
+            self._edit_input(key, self.input_text)
         elif self.pending_action is not None:
-            self._answer(key)
+            self._handle_confirmation(key)
         elif key in ("q", "Q"):
             self.has_quit = True
-        elif not self._move(key):
-            self._choose(key)
+        elif not self._move_selection(key):
+            self._handle_command_key(key)
 
-    def _move(self, key: str) -> bool:
+    def _move_selection(self, key: str) -> bool:
         """If the key moves the selection, move it and return True. `scroll_to_selection` later keeps it on the page."""
         page = self.page
         all_lines = 2**31
@@ -128,7 +128,7 @@ class Controls:
             page.chosen = None
         return key in offsets
 
-    def _choose(self, key: str) -> None:
+    def _handle_command_key(self, key: str) -> None:
         """Handle a key that opens or leaves a page, starts a search or an action, or sorts or filters the locks."""
         page = self.page
         orders = {"w": "waiters", "a": "age", "p": "path"}
@@ -148,7 +148,7 @@ class Controls:
             self.input_text = ""
             page.search_text = ""
         elif key in ("r", "x"):
-            self._ask("revoke" if key == "r" else "break")
+            self._begin_action("revoke" if key == "r" else "break")
         elif page.kind != "locks":
             return
         elif key == "enter" and isinstance(page.chosen, LockRow):
@@ -170,7 +170,7 @@ class Controls:
         else:
             self.pages.append(Page(kind, path))
 
-    def _ask(self, verb: Literal["revoke", "break"]) -> None:
+    def _begin_action(self, verb: Literal["revoke", "break"]) -> None:
         """Ask the user to confirm an action on the selected holder, or set a message that says why it is impossible."""
         if verb == "revoke" and not self.can_revoke:
             self.message = "only ZooKeeper can ask a holder to release the lock; x breaks it"
@@ -190,7 +190,7 @@ class Controls:
         else:
             self.pending_action = PendingAction(verb, holders[0])
 
-    def _answer(self, key: str) -> None:
+    def _handle_confirmation(self, key: str) -> None:
         """Handle the answer to the confirmation: "y" begins the input of a reason, and "n" cancels the action."""
         if key in ("y", "Y"):
             self.input_text = ""
@@ -198,7 +198,7 @@ class Controls:
             self.pending_action = None
             self.message = "nothing was done"
 
-    def _type(self, key: str, typed: str) -> None:
+    def _edit_input(self, key: str, typed: str) -> None:
         """
         Handle a key during the input of a search or, if an action is pending, of its reason.
 
@@ -212,7 +212,7 @@ class Controls:
                 self.confirmed_action = replace(self.pending_action, reason=typed.strip() or None)
                 self.pending_action = None
             else:
-                self._answer(key)
+                self._handle_confirmation(key)
             return
         if key == "backspace":
             typed = typed[:-1]

@@ -20,7 +20,7 @@ if not _platform.IS_WINDOWS:
     import tty
 
 #: The names of the special keys, by the input that they send.
-_KEYS = {
+_KEY_NAMES = {
     "\x1b[A": "up", "\x1bOA": "up", "\x1b[B": "down", "\x1bOB": "down", "\x1b[5~": "pageup", "\x1b[6~": "pagedown",
     "\x1b[H": "home", "\x1bOH": "home", "\x1b[1~": "home", "\x1b[F": "end", "\x1bOF": "end", "\x1b[4~": "end",
     "\r": "enter", "\n": "enter", "\x7f": "backspace", "\x08": "backspace",
@@ -39,19 +39,19 @@ _LEAVE = "\x1b[0m\x1b[?25h\x1b[?1049l"
 
 
 #: Matches the escape sequence of any other special key, which is ignored.
-_OTHER = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|O.)")
+_UNKNOWN_KEY = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|O.)")
 
 
 def keys(text: str) -> Iterator[str]:
     """Split input into keys. Yield a name such as "up" or "escape" for a special key, and otherwise the character."""
     while text:
-        code = next((code for code in _KEYS if text.startswith(code)), None)
-        unknown_key = _OTHER.match(text)
+        code = next((code for code in _KEY_NAMES if text.startswith(code)), None)
+        unknown_key = _UNKNOWN_KEY.match(text)
         if code is None and unknown_key is not None:
             text = text[unknown_key.end() :]
             continue
         if code:
-            yield _KEYS[code]
+            yield _KEY_NAMES[code]
             text = text[len(code) :]
         else:
             yield "escape" if text[0] == "\x1b" else text[0]
@@ -68,19 +68,19 @@ class Terminal:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._keys = [sys.stdin] if sys.stdin.isatty() else []  # the input, if there is one to read
+        self._inputs = [sys.stdin] if sys.stdin.isatty() else []  # the input, if there is one to read
         self._drawn: list[ScreenLine] = []  # the lines that are on the screen
         self._size = (0, 0)
         self._modes: list[Any] | None = None  # the terminal's settings to restore
         self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode
-        self._mailbox = SignalWaiter([*TERMINATING_SIGNALS, signal.SIGWINCH, signal.SIGTSTP])
+        self._signal_waiter = SignalWaiter([*TERMINATING_SIGNALS, signal.SIGWINCH, signal.SIGTSTP])
         #: Makes `wait` return. Safe to call from any thread.
-        self.wake: Callable[[], None] = self._mailbox.wake
+        self.wake: Callable[[], None] = self._signal_waiter.wake
 
     @contextmanager
     def open(self) -> Iterator[None]:
         """Switch to full screen, and restore the terminal at the end, also after a signal or an error."""
-        with self._mailbox:
+        with self._signal_waiter:
             try:
                 self._enter()
                 yield
@@ -104,7 +104,7 @@ class Terminal:
         Raises:
             Terminated: a signal such as SIGTERM came.
         """
-        numbers, sources = self._mailbox.wait(None, *self._keys)
+        numbers, sources = self._signal_waiter.wait(None, *self._inputs)
         for number in TERMINATING_SIGNALS.intersection(numbers):
             raise Terminated(number)
         if signal.SIGTSTP in numbers:
@@ -116,7 +116,7 @@ class Terminal:
             return []
         data = os.read(sys.stdin.fileno(), 1024)
         if not data:
-            self._keys = []  # the input is closed; the screen goes on
+            self._inputs = []  # the input is closed; the screen goes on
         return list(keys(self._decode(data)))
 
     def draw(self, lines: list[ScreenLine]) -> None:
@@ -144,7 +144,7 @@ class Terminal:
 
     def _enter(self) -> None:
         """Make keys arrive at once and without echo, and switch to full screen."""
-        if self._keys:
+        if self._inputs:
             self._modes = termios.tcgetattr(sys.stdin.fileno())
             tty.setcbreak(sys.stdin.fileno())
         self._write(_ENTER)

@@ -49,7 +49,7 @@ class BarrierMember(ABC):
         self._client = client
         self._path = record.path
         # This member's id.
-        self._me = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
+        self._member_id = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
         self.has_joined = False
 
     def enter(self, deadline: Deadline) -> int:
@@ -70,7 +70,7 @@ class BarrierMember(ABC):
     def leave(self, number: int, deadline: Deadline) -> FinishedRound:
         """Wait until round `number` has ended, and return its outcome. At the deadline, break the round."""
         outcome = _retry(partial(self._wait_to_leave, number), deadline)
-        return outcome or self._break(number)
+        return outcome or self._break_round(number)
 
     def remove(self) -> None:
         """Delete this member's znodes, after it has withdrawn or its round has ended."""
@@ -97,10 +97,12 @@ class BarrierMember(ABC):
         """Announce the wish to leave round `number`, and wait. Return the round's outcome; None at the deadline."""
 
     @abstractmethod
-    def _break(self, number: int) -> FinishedRound:
+    def _break_round(self, number: int) -> FinishedRound:
         """End the round now unless it has ended, and return its outcome."""
 
-    def _is_present(self, barrier_node: Znode | None, member_node: Znode | None, deadline: Deadline) -> bool:
+    def _ensure_member_node(
+        self, barrier_node: Znode | None, member_node: Znode | None, deadline: Deadline
+    ) -> bool:
         """
         Return whether this member has a znode in the current session. If not, create one; the caller then reads
         again.
@@ -133,9 +135,9 @@ class BarrierMember(ABC):
         Raises:
             BarrierBrokenError: that round is broken already.
         """
-        if broken_round := state.broken_round_of(self._me):
+        if broken_round := state.broken_round_of(self._member_id):
             raise BarrierBrokenError(self._path, broken_round.missing)
-        return state.round_of(self._me)
+        return state.round_of(self._member_id)
 
     def _decode(self, barrier_node: Znode | None) -> BarrierState:
         """

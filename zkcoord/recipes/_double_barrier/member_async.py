@@ -49,7 +49,7 @@ class AsyncBarrierMember(ABC):
         self._client = client
         self._path = record.path
         # This member's id.
-        self._me = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
+        self._member_id = node.removeprefix(f"{self._path}/{ALIVE_PREFIX}")
         self.has_joined = False
 
     async def enter(self, deadline: Deadline) -> int:
@@ -70,7 +70,7 @@ class AsyncBarrierMember(ABC):
     async def leave(self, number: int, deadline: Deadline) -> FinishedRound:
         """Wait until round `number` has ended, and return its outcome. At the deadline, break the round."""
         outcome = await _retry_async(partial(self._wait_to_leave, number), deadline)
-        return outcome or await self._break(number)
+        return outcome or await self._break_round(number)
 
     async def remove(self) -> None:
         """Delete this member's znodes, after it has withdrawn or its round has ended."""
@@ -97,10 +97,10 @@ class AsyncBarrierMember(ABC):
         """Announce the wish to leave round `number`, and wait. Return the round's outcome; None at the deadline."""
 
     @abstractmethod
-    async def _break(self, number: int) -> FinishedRound:
+    async def _break_round(self, number: int) -> FinishedRound:
         """End the round now unless it has ended, and return its outcome."""
 
-    async def _is_present(
+    async def _ensure_member_node(
         self, barrier_node: Znode | None, member_node: Znode | None, deadline: Deadline
     ) -> bool:
         """
@@ -135,9 +135,9 @@ class AsyncBarrierMember(ABC):
         Raises:
             BarrierBrokenError: that round is broken already.
         """
-        if broken_round := state.broken_round_of(self._me):
+        if broken_round := state.broken_round_of(self._member_id):
             raise BarrierBrokenError(self._path, broken_round.missing)
-        return state.round_of(self._me)
+        return state.round_of(self._member_id)
 
     def _decode(self, barrier_node: Znode | None) -> BarrierState:
         """

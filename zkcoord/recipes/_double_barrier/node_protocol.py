@@ -38,8 +38,8 @@ from zkcoord.recipes._double_barrier.member import (
     ids_in,
     ignoring_lost_reply,
 )
-from zkcoord.recipes._double_barrier.node_protocol_async import ENTERS as ENTERS
-from zkcoord.recipes._double_barrier.node_protocol_async import LEAVES as LEAVES
+from zkcoord.recipes._double_barrier.node_protocol_async import ENTER_PREFIX as ENTER_PREFIX
+from zkcoord.recipes._double_barrier.node_protocol_async import LEAVE_PREFIX as LEAVE_PREFIX
 from zkcoord.recipes._double_barrier.node_protocol_async import RECHECK_S as RECHECK_S
 from zkcoord.recipes._double_barrier.node_protocol_async import AsyncFallbackMember as AsyncFallbackMember
 from zkcoord.recipes._double_barrier.node_protocol_async import (
@@ -65,14 +65,14 @@ class FallbackMember(RecordProtocolMember):
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
             # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
             names = znodes.children(self._path, client=self._client, timeout=deadline) or ()
-        return super()._state_after_leave(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
+        return super()._state_after_leave(state.with_leavers(ids_in(names, LEAVE_PREFIX)), children, deadline)
 
     def _state_after_break(self, state: BarrierState) -> BarrierState:
         """
         Return the state that ends the round after this member's timeout. Members with a ticket count as leavers.
         """
         names = znodes.children(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
-        return state.after_break_by_node(self._me, ids_in(names or (), LEAVES))
+        return state.after_break_by_node(self._member_id, ids_in(names or (), LEAVE_PREFIX))
 
 
 class NodeProtocolMember(BarrierMember):
@@ -89,7 +89,7 @@ class NodeProtocolMember(BarrierMember):
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
-        fallback = self._without_tickets()
+        fallback = self._as_fallback_member()
         number = fallback.enter(deadline)
         self.has_joined |= fallback.has_joined
         return number or self._withdraw()  # it has a ticket if the ACL was changed while it waited
@@ -107,16 +107,18 @@ class NodeProtocolMember(BarrierMember):
             except ConfigError as error:
                 if not _is_forbidden(error):
                     raise
-            return self._without_tickets().leave(number, deadline)
+            return self._as_fallback_member().leave(number, deadline)
         except BaseException:
-            remove_leave_node_later(self._record, LEAVES, self._me, self._client)
+            remove_leave_node_later(self._record, LEAVE_PREFIX, self._member_id, self._client)
             raise
 
     def remove(self) -> None:
         """
         Delete this member's ticket to leave and its ephemeral znode, after it has withdrawn or its round has ended.
         """
-        ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
+        ticket = self._child_path(
+            LEAVE_PREFIX
+        )  # still there if the member that ended the round did not see it
         try:
             znodes.delete(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
         except BaseException:
@@ -127,7 +129,7 @@ class NodeProtocolMember(BarrierMember):
     def give_up(self) -> None:
         """Delete this member's ephemeral znode and its ticket to enter, in the background."""
         super().give_up()
-        discard(self._child(ENTERS), self._client)
+        discard(self._child_path(ENTER_PREFIX), self._client)
 
     def _wait_to_enter(self, failed_ids: Set[str], deadline: Deadline) -> int | None:
         """
@@ -139,39 +141,39 @@ class NodeProtocolMember(BarrierMember):
             while not deadline.is_over:
                 barrier_node, member_node = watches.get(self._path, self._node)
                 state = self._decode(barrier_node)
-                if not self._is_present(barrier_node, member_node, deadline) or barrier_node is None:
+                if not self._ensure_member_node(barrier_node, member_node, deadline) or barrier_node is None:
                     continue
                 if number := self._round_in(state):
                     return number
-                children = self._list(deadline)
+                children = self._list_children(deadline)
                 # If a watch has fired, read again. That saves most members a large write that would fail.
                 if watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)
                 alive = children.alive - failed_ids
-                if new_state := state.after_enter_by_node(self._me, alive, children.entering):
+                if new_state := state.after_enter_by_node(self._member_id, alive, children.entering):
                     self._write_for_all(barrier_node, new_state, children, deadline)
-                elif self._me not in children.entering:
-                    self._create_ticket(ENTERS, barrier_node, deadline)
+                elif self._member_id not in children.entering:
+                    self._create_ticket(ENTER_PREFIX, barrier_node, deadline)
                 elif state.inside:
                     # This member waits for the next round, and has to end the current one if all its members die.
-                    self._wait_for(self._child(ALIVE_PREFIX, max(alive & {*state.members})), watches)
+                    self._wait_for(self._child_path(ALIVE_PREFIX, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
                     # The ticket may expire with an earlier session.
-                    self._wait_for(self._child(ENTERS), watches)
+                    self._wait_for(self._child_path(ENTER_PREFIX), watches)
         return None
 
     def _withdraw(self) -> int:
         """Delete the ticket to enter, and return 0. If a round has begun with this member, return its number."""
-        ticket = self._child(ENTERS)
+        ticket = self._child_path(ENTER_PREFIX)
         while True:
             # In this order: once the ticket is gone, the record shows whether a round has used it.
             ticket_node, barrier_node = znodes.get_many(
                 [ticket, self._path], client=self._client, timeout=GIVE_UP_TIMEOUT_S
             )
             if ticket_node is None:
-                return self._decode(barrier_node).round_of(self._me)
+                return self._decode(barrier_node).round_of(self._member_id)
             with ignoring_lost_reply():
                 znodes.delete(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
 
@@ -185,48 +187,50 @@ class NodeProtocolMember(BarrierMember):
             while not deadline.is_over:
                 (barrier_node,) = watches.get(self._path)
                 state = self._decode(barrier_node)
-                if outcome := state.outcome(number, self._me):
+                if outcome := state.outcome(number, self._member_id):
                     return outcome
                 assert barrier_node, "without a record, every round has ended"
-                children = self._list(deadline)
+                children = self._list_children(deadline)
                 if watches.wait(0):  # a watch has fired, so the state is outdated
                     continue
-                if new_state := state.after_leave_by_node(self._me, children.alive, children.leaving):
+                if new_state := state.after_leave_by_node(self._member_id, children.alive, children.leaving):
                     self._write_for_all(barrier_node, new_state, children, deadline)
-                elif self._me not in children.leaving:
-                    self._create_ticket(LEAVES, barrier_node, deadline)
-                elif previous_leaver := state.leaver_before(self._me, children.alive, children.leaving):
-                    self._wait_for(self._child(ALIVE_PREFIX, previous_leaver), watches)
+                elif self._member_id not in children.leaving:
+                    self._create_ticket(LEAVE_PREFIX, barrier_node, deadline)
+                elif previous_leaver := state.leaver_before(
+                    self._member_id, children.alive, children.leaving
+                ):
+                    self._wait_for(self._child_path(ALIVE_PREFIX, previous_leaver), watches)
                 elif children == BarrierChildren.of(watches.children(self._path)):
                     watches.wait(RECHECK_S)  # the first leaver watches for deaths
         return None
 
-    def _break(self, number: int) -> FinishedRound:
+    def _break_round(self, number: int) -> FinishedRound:
         """
         End round `number` now, unless it has ended, and return its outcome. It is broken unless all want to leave.
         """
         while True:
             barrier_node = znodes.get(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if outcome := state.outcome(number, self._me):
+            if outcome := state.outcome(number, self._member_id):
                 return outcome
             assert barrier_node, "without a record, every round has ended"
-            children = self._list(Deadline(GIVE_UP_TIMEOUT_S))
-            new_state = state.after_break_by_node(self._me, children.leaving)
+            children = self._list_children(Deadline(GIVE_UP_TIMEOUT_S))
+            new_state = state.after_break_by_node(self._member_id, children.leaving)
             # Hundreds may time out together, so keep the write small: the living delete their own tickets.
             children = children._replace(leaving=children.leaving - children.alive)
             with ignoring_lost_reply():
                 self._write_for_all(barrier_node, new_state, children, Deadline(GIVE_UP_TIMEOUT_S))
 
-    def _without_tickets(self) -> FallbackMember:
+    def _as_fallback_member(self) -> FallbackMember:
         """Return this member as one that writes itself into the record."""
         return FallbackMember(self._record, self._count, self._node, self._client)
 
-    def _child(self, prefix: str, member: str = "") -> str:
+    def _child_path(self, prefix: str, member: str = "") -> str:
         """Return the path of a member's child with this prefix; by default, that of this member."""
-        return f"{self._path}/{prefix}{member or self._me}"
+        return f"{self._path}/{prefix}{member or self._member_id}"
 
-    def _list(self, deadline: Deadline) -> BarrierChildren:
+    def _list_children(self, deadline: Deadline) -> BarrierChildren:
         return BarrierChildren.of(znodes.children(self._path, client=self._client, timeout=deadline) or [])
 
     def _wait_for(self, child: str, watches: Watches) -> None:
@@ -244,11 +248,11 @@ class NodeProtocolMember(BarrierMember):
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, barrier_node.stat.version)
-            ticket = self._child(prefix)
+            ticket = self._child_path(prefix)
             # The delete fails without the permission, so no ticket is made that could not be withdrawn.
             writes.create(ticket)
             writes.delete(ticket)
-            writes.create(ticket, ephemeral=prefix == ENTERS)
+            writes.create(ticket, ephemeral=prefix == ENTER_PREFIX)
 
         znodes.transaction(create, client=self._client, timeout=deadline)
 
@@ -264,8 +268,8 @@ class NodeProtocolMember(BarrierMember):
         def write(writes: TransactionRequest) -> None:
             writes.set_data(self._path, self._record.encode(**vars(new_state)), barrier_node.stat.version)
             for member in children.entering & {*new_state.members}:
-                writes.delete(self._child(ENTERS, member))
+                writes.delete(self._child_path(ENTER_PREFIX, member))
             for member in children.leaving:  # also those that dead members of earlier rounds have left behind
-                writes.delete(self._child(LEAVES, member))
+                writes.delete(self._child_path(LEAVE_PREFIX, member))
 
         znodes.transaction(write, client=self._client, timeout=deadline)

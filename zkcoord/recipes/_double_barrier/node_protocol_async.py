@@ -44,9 +44,9 @@ from zkcoord.recipes._double_barrier.rounds import BarrierState, FinishedRound
 from zkcoord.znodes import Deadline, Znode
 
 #: The name of a ticket to enter is this prefix and the member's id.
-ENTERS = "e-"
+ENTER_PREFIX = "e-"
 #: The same for a ticket to leave.
-LEAVES = "l-"
+LEAVE_PREFIX = "l-"
 
 #: Seconds after which a waiter reads again without an event: the member that should write the record may hang.
 RECHECK_S = 30.0
@@ -62,7 +62,7 @@ class BarrierChildren(NamedTuple):
     @classmethod
     def of(cls, names: list[str]) -> BarrierChildren:
         """Sort the names of the barrier's children by their prefixes."""
-        return cls(ids_in(names, ALIVE_PREFIX), ids_in(names, ENTERS), ids_in(names, LEAVES))
+        return cls(ids_in(names, ALIVE_PREFIX), ids_in(names, ENTER_PREFIX), ids_in(names, LEAVE_PREFIX))
 
 
 class AsyncFallbackMember(AsyncRecordProtocolMember):
@@ -78,14 +78,16 @@ class AsyncFallbackMember(AsyncRecordProtocolMember):
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
             # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
             names = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
-        return await super()._state_after_leave(state.with_leavers(ids_in(names, LEAVES)), children, deadline)
+        return await super()._state_after_leave(
+            state.with_leavers(ids_in(names, LEAVE_PREFIX)), children, deadline
+        )
 
     async def _state_after_break(self, state: BarrierState) -> BarrierState:
         """
         Return the state that ends the round after this member's timeout. Members with a ticket count as leavers.
         """
         names = await znodes.children_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
-        return state.after_break_by_node(self._me, ids_in(names or (), LEAVES))
+        return state.after_break_by_node(self._member_id, ids_in(names or (), LEAVE_PREFIX))
 
 
 class AsyncNodeProtocolMember(AsyncBarrierMember):
@@ -102,7 +104,7 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
-        fallback = self._without_tickets()
+        fallback = self._as_fallback_member()
         number = await fallback.enter(deadline)
         self.has_joined |= fallback.has_joined
         return number or await self._withdraw()  # it has a ticket if the ACL was changed while it waited
@@ -120,16 +122,18 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
             except ConfigError as error:
                 if not _is_forbidden(error):
                     raise
-            return await self._without_tickets().leave(number, deadline)
+            return await self._as_fallback_member().leave(number, deadline)
         except BaseException:
-            remove_leave_node_later(self._record, LEAVES, self._me, self._client)
+            remove_leave_node_later(self._record, LEAVE_PREFIX, self._member_id, self._client)
             raise
 
     async def remove(self) -> None:
         """
         Delete this member's ticket to leave and its ephemeral znode, after it has withdrawn or its round has ended.
         """
-        ticket = self._child(LEAVES)  # still there if the member that ended the round did not see it
+        ticket = self._child_path(
+            LEAVE_PREFIX
+        )  # still there if the member that ended the round did not see it
         try:
             await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
         except BaseException:
@@ -140,7 +144,7 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
     def give_up(self) -> None:
         """Delete this member's ephemeral znode and its ticket to enter, in the background."""
         super().give_up()
-        discard(self._child(ENTERS), self._client)
+        discard(self._child_path(ENTER_PREFIX), self._client)
 
     async def _wait_to_enter(self, failed_ids: Set[str], deadline: Deadline) -> int | None:
         """
@@ -152,39 +156,44 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
             while not deadline.is_over:
                 barrier_node, member_node = await watches.get(self._path, self._node)
                 state = self._decode(barrier_node)
-                if not await self._is_present(barrier_node, member_node, deadline) or barrier_node is None:
+                if (
+                    not await self._ensure_member_node(barrier_node, member_node, deadline)
+                    or barrier_node is None
+                ):
                     continue
                 if number := self._round_in(state):
                     return number
-                children = await self._list(deadline)
+                children = await self._list_children(deadline)
                 # If a watch has fired, read again. That saves most members a large write that would fail.
                 if await watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)
                 alive = children.alive - failed_ids
-                if new_state := state.after_enter_by_node(self._me, alive, children.entering):
+                if new_state := state.after_enter_by_node(self._member_id, alive, children.entering):
                     await self._write_for_all(barrier_node, new_state, children, deadline)
-                elif self._me not in children.entering:
-                    await self._create_ticket(ENTERS, barrier_node, deadline)
+                elif self._member_id not in children.entering:
+                    await self._create_ticket(ENTER_PREFIX, barrier_node, deadline)
                 elif state.inside:
                     # This member waits for the next round, and has to end the current one if all its members die.
-                    await self._wait_for(self._child(ALIVE_PREFIX, max(alive & {*state.members})), watches)
+                    await self._wait_for(
+                        self._child_path(ALIVE_PREFIX, max(alive & {*state.members})), watches
+                    )
                 else:
                     self.has_joined = True
                     # The ticket may expire with an earlier session.
-                    await self._wait_for(self._child(ENTERS), watches)
+                    await self._wait_for(self._child_path(ENTER_PREFIX), watches)
         return None
 
     async def _withdraw(self) -> int:
         """Delete the ticket to enter, and return 0. If a round has begun with this member, return its number."""
-        ticket = self._child(ENTERS)
+        ticket = self._child_path(ENTER_PREFIX)
         while True:
             # In this order: once the ticket is gone, the record shows whether a round has used it.
             ticket_node, barrier_node = await znodes.get_many_async(
                 [ticket, self._path], client=self._client, timeout=GIVE_UP_TIMEOUT_S
             )
             if ticket_node is None:
-                return self._decode(barrier_node).round_of(self._me)
+                return self._decode(barrier_node).round_of(self._member_id)
             with ignoring_lost_reply():
                 await znodes.delete_async(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
 
@@ -198,48 +207,50 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
             while not deadline.is_over:
                 (barrier_node,) = await watches.get(self._path)
                 state = self._decode(barrier_node)
-                if outcome := state.outcome(number, self._me):
+                if outcome := state.outcome(number, self._member_id):
                     return outcome
                 assert barrier_node, "without a record, every round has ended"
-                children = await self._list(deadline)
+                children = await self._list_children(deadline)
                 if await watches.wait(0):  # a watch has fired, so the state is outdated
                     continue
-                if new_state := state.after_leave_by_node(self._me, children.alive, children.leaving):
+                if new_state := state.after_leave_by_node(self._member_id, children.alive, children.leaving):
                     await self._write_for_all(barrier_node, new_state, children, deadline)
-                elif self._me not in children.leaving:
-                    await self._create_ticket(LEAVES, barrier_node, deadline)
-                elif previous_leaver := state.leaver_before(self._me, children.alive, children.leaving):
-                    await self._wait_for(self._child(ALIVE_PREFIX, previous_leaver), watches)
+                elif self._member_id not in children.leaving:
+                    await self._create_ticket(LEAVE_PREFIX, barrier_node, deadline)
+                elif previous_leaver := state.leaver_before(
+                    self._member_id, children.alive, children.leaving
+                ):
+                    await self._wait_for(self._child_path(ALIVE_PREFIX, previous_leaver), watches)
                 elif children == BarrierChildren.of(await watches.children(self._path)):
                     await watches.wait(RECHECK_S)  # the first leaver watches for deaths
         return None
 
-    async def _break(self, number: int) -> FinishedRound:
+    async def _break_round(self, number: int) -> FinishedRound:
         """
         End round `number` now, unless it has ended, and return its outcome. It is broken unless all want to leave.
         """
         while True:
             barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if outcome := state.outcome(number, self._me):
+            if outcome := state.outcome(number, self._member_id):
                 return outcome
             assert barrier_node, "without a record, every round has ended"
-            children = await self._list(Deadline(GIVE_UP_TIMEOUT_S))
-            new_state = state.after_break_by_node(self._me, children.leaving)
+            children = await self._list_children(Deadline(GIVE_UP_TIMEOUT_S))
+            new_state = state.after_break_by_node(self._member_id, children.leaving)
             # Hundreds may time out together, so keep the write small: the living delete their own tickets.
             children = children._replace(leaving=children.leaving - children.alive)
             with ignoring_lost_reply():
                 await self._write_for_all(barrier_node, new_state, children, Deadline(GIVE_UP_TIMEOUT_S))
 
-    def _without_tickets(self) -> AsyncFallbackMember:
+    def _as_fallback_member(self) -> AsyncFallbackMember:
         """Return this member as one that writes itself into the record."""
         return AsyncFallbackMember(self._record, self._count, self._node, self._client)
 
-    def _child(self, prefix: str, member: str = "") -> str:
+    def _child_path(self, prefix: str, member: str = "") -> str:
         """Return the path of a member's child with this prefix; by default, that of this member."""
-        return f"{self._path}/{prefix}{member or self._me}"
+        return f"{self._path}/{prefix}{member or self._member_id}"
 
-    async def _list(self, deadline: Deadline) -> BarrierChildren:
+    async def _list_children(self, deadline: Deadline) -> BarrierChildren:
         return BarrierChildren.of(
             await znodes.children_async(self._path, client=self._client, timeout=deadline) or []
         )
@@ -259,11 +270,11 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, barrier_node.stat.version)
-            ticket = self._child(prefix)
+            ticket = self._child_path(prefix)
             # The delete fails without the permission, so no ticket is made that could not be withdrawn.
             writes.create(ticket)
             writes.delete(ticket)
-            writes.create(ticket, ephemeral=prefix == ENTERS)
+            writes.create(ticket, ephemeral=prefix == ENTER_PREFIX)
 
         await znodes.transaction_async(create, client=self._client, timeout=deadline)
 
@@ -279,9 +290,9 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         def write(writes: TransactionRequest) -> None:
             writes.set_data(self._path, self._record.encode(**vars(new_state)), barrier_node.stat.version)
             for member in children.entering & {*new_state.members}:
-                writes.delete(self._child(ENTERS, member))
+                writes.delete(self._child_path(ENTER_PREFIX, member))
             for member in children.leaving:  # also those that dead members of earlier rounds have left behind
-                writes.delete(self._child(LEAVES, member))
+                writes.delete(self._child_path(LEAVE_PREFIX, member))
 
         await znodes.transaction_async(write, client=self._client, timeout=deadline)
 

@@ -32,7 +32,7 @@ from zkcoord.znodes import Deadline, Follower
 class RecordProtocolMember(BarrierMember):
     """A member that writes itself into the record."""
 
-    def _trees(self, deadline: Deadline) -> closing[Follower]:
+    def _follow_tree(self, deadline: Deadline) -> closing[Follower]:
         """
         Return a context manager whose value yields the barrier's *tree* now and at each change, until the deadline.
 
@@ -49,17 +49,17 @@ class RecordProtocolMember(BarrierMember):
 
         The members in `failed_ids` count as dead.
         """
-        with self._trees(deadline) as trees:
+        with self._follow_tree(deadline) as trees:
             for tree in trees:
                 barrier_node = tree[""] if tree else None
-                member_node = tree.get(ALIVE_PREFIX + self._me) if tree else None
+                member_node = tree.get(ALIVE_PREFIX + self._member_id) if tree else None
                 state = self._decode(barrier_node)
-                if not self._is_present(barrier_node, member_node, deadline):
+                if not self._ensure_member_node(barrier_node, member_node, deadline):
                     continue
-                self.has_joined |= self._me in state.members
+                self.has_joined |= self._member_id in state.members
                 if number := self._round_in(state):
                     return number
-                if new_state := state.after_enter(self._me, ids_in(tree, ALIVE_PREFIX) - failed_ids):
+                if new_state := state.after_enter(self._member_id, ids_in(tree, ALIVE_PREFIX) - failed_ids):
                     self._write(barrier_node, new_state, deadline)
         return None
 
@@ -70,8 +70,8 @@ class RecordProtocolMember(BarrierMember):
         while True:
             barrier_node = znodes.get(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if (new_state := state.after_withdraw(self._me)) is None:
-                return state.round_of(self._me)
+            if (new_state := state.after_withdraw(self._member_id)) is None:
+                return state.round_of(self._member_id)
             with ignoring_lost_reply():
                 self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
@@ -79,22 +79,22 @@ class RecordProtocolMember(BarrierMember):
         """
         Record the wish to leave, and wait until round `number` ends. Return its outcome; None at the deadline.
         """
-        with self._trees(deadline) as trees:
+        with self._follow_tree(deadline) as trees:
             for tree in trees:
                 barrier_node = tree and tree[""]
                 state = self._decode(barrier_node)
-                if outcome := state.outcome(number, self._me):
+                if outcome := state.outcome(number, self._member_id):
                     return outcome
                 if new_state := self._state_after_leave(state, tree, deadline):
                     self._write(barrier_node, new_state, deadline)
         return None
 
-    def _break(self, number: int) -> FinishedRound:
+    def _break_round(self, number: int) -> FinishedRound:
         """End round `number` now, unless it has ended, and return its outcome."""
         while True:
             barrier_node = znodes.get(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if outcome := state.outcome(number, self._me):
+            if outcome := state.outcome(number, self._member_id):
                 return outcome
             new_state = self._state_after_break(state)
             with ignoring_lost_reply():
@@ -104,8 +104,8 @@ class RecordProtocolMember(BarrierMember):
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
         """Return the state to write for this member's wish to leave; None if it only has to wait."""
-        return state.after_leave(self._me, ids_in(children, ALIVE_PREFIX))
+        return state.after_leave(self._member_id, ids_in(children, ALIVE_PREFIX))
 
     def _state_after_break(self, state: BarrierState) -> BarrierState:
         """Return the state that ends the round, after this member has waited too long to leave."""
-        return state.after_break(self._me)
+        return state.after_break(self._member_id)

@@ -28,7 +28,7 @@ from zkcoord.znodes import AsyncFollower, Deadline
 class AsyncRecordProtocolMember(AsyncBarrierMember):
     """A member that writes itself into the record."""
 
-    def _trees(self, deadline: Deadline) -> closing[AsyncFollower]:
+    def _follow_tree(self, deadline: Deadline) -> closing[AsyncFollower]:
         """
         Return a context manager whose value yields the barrier's *tree* now and at each change, until the deadline.
 
@@ -47,17 +47,17 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
 
         The members in `failed_ids` count as dead.
         """
-        with self._trees(deadline) as trees:
+        with self._follow_tree(deadline) as trees:
             async for tree in trees:
                 barrier_node = tree[""] if tree else None
-                member_node = tree.get(ALIVE_PREFIX + self._me) if tree else None
+                member_node = tree.get(ALIVE_PREFIX + self._member_id) if tree else None
                 state = self._decode(barrier_node)
-                if not await self._is_present(barrier_node, member_node, deadline):
+                if not await self._ensure_member_node(barrier_node, member_node, deadline):
                     continue
-                self.has_joined |= self._me in state.members
+                self.has_joined |= self._member_id in state.members
                 if number := self._round_in(state):
                     return number
-                if new_state := state.after_enter(self._me, ids_in(tree, ALIVE_PREFIX) - failed_ids):
+                if new_state := state.after_enter(self._member_id, ids_in(tree, ALIVE_PREFIX) - failed_ids):
                     await self._write(barrier_node, new_state, deadline)
         return None
 
@@ -68,8 +68,8 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
         while True:
             barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if (new_state := state.after_withdraw(self._me)) is None:
-                return state.round_of(self._me)
+            if (new_state := state.after_withdraw(self._member_id)) is None:
+                return state.round_of(self._member_id)
             with ignoring_lost_reply():
                 await self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
@@ -77,22 +77,22 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
         """
         Record the wish to leave, and wait until round `number` ends. Return its outcome; None at the deadline.
         """
-        with self._trees(deadline) as trees:
+        with self._follow_tree(deadline) as trees:
             async for tree in trees:
                 barrier_node = tree and tree[""]
                 state = self._decode(barrier_node)
-                if outcome := state.outcome(number, self._me):
+                if outcome := state.outcome(number, self._member_id):
                     return outcome
                 if new_state := await self._state_after_leave(state, tree, deadline):
                     await self._write(barrier_node, new_state, deadline)
         return None
 
-    async def _break(self, number: int) -> FinishedRound:
+    async def _break_round(self, number: int) -> FinishedRound:
         """End round `number` now, unless it has ended, and return its outcome."""
         while True:
             barrier_node = await znodes.get_async(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
-            if outcome := state.outcome(number, self._me):
+            if outcome := state.outcome(number, self._member_id):
                 return outcome
             new_state = await self._state_after_break(state)
             with ignoring_lost_reply():
@@ -102,8 +102,8 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
         """Return the state to write for this member's wish to leave; None if it only has to wait."""
-        return state.after_leave(self._me, ids_in(children, ALIVE_PREFIX))
+        return state.after_leave(self._member_id, ids_in(children, ALIVE_PREFIX))
 
     async def _state_after_break(self, state: BarrierState) -> BarrierState:
         """Return the state that ends the round, after this member has waited too long to leave."""
-        return state.after_break(self._me)
+        return state.after_break(self._member_id)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 #: The most members of a round. One znode has to hold their ids.
 MAX_MEMBERS = 500
 #: How many finished rounds the record keeps, for members that read their outcome late.
-REMEMBERED = 8
+MAX_PAST_ROUNDS = 8
 
 
 class FinishedRound(NamedTuple):
@@ -79,7 +79,9 @@ class BarrierState:
 
     def after_round_end(self, missing: tuple[str, ...]) -> BarrierState:
         """Return the state after this round, with nobody in the next. This one is broken if any are `missing`."""
-        past = (FinishedRound(self.round, missing, self.members if missing else ()), *self.past)[:REMEMBERED]
+        past = (FinishedRound(self.round, missing, self.members if missing else ()), *self.past)[
+            :MAX_PAST_ROUNDS
+        ]
         return BarrierState(self.count, self.round + 1, past=past)
 
     def after_enter(self, me: str, alive: Set[str]) -> BarrierState | None:

@@ -48,12 +48,12 @@ class Agenda:
     """
 
     def __init__(self, tables: Sequence[Timetable], now: float) -> None:
-        self._tables = list(dict.fromkeys(tables))  # jobs with one schedule share its arithmetic
-        self._jobs: dict[Timetable, list[int]] = {timetable: [] for timetable in self._tables}
+        self._timetables = list(dict.fromkeys(tables))  # jobs with one schedule share its arithmetic
+        self._job_indexes: dict[Timetable, list[int]] = {timetable: [] for timetable in self._timetables}
         for job_index, timetable in enumerate(tables):
-            self._jobs[timetable].append(job_index)
-        self._seen = now
-        self._plan(now)
+            self._job_indexes[timetable].append(job_index)
+        self._last_checked_at = now
+        self._build_heap(now)
 
     @property
     def next_at(self) -> float:
@@ -69,20 +69,20 @@ class Agenda:
         is yielded only once. After the clock is set back, times come again: the store knows which of them are
         done.
         """
-        if now < self._seen:
-            self._plan(now)
-        self._seen = now
+        if now < self._last_checked_at:
+            self._build_heap(now)
+        self._last_checked_at = now
         while self.next_at <= now:
             expected, timetable_index = self._heap[0]
-            planned, following = self._tables[timetable_index].planned_times_around(now)
+            planned, following = self._timetables[timetable_index].planned_times_around(now)
             heapq.heapreplace(self._heap, (following, timetable_index))
-            for job_index in self._jobs[self._tables[timetable_index]]:
+            for job_index in self._job_indexes[self._timetables[timetable_index]]:
                 yield job_index, expected, planned, following
 
-    def _plan(self, now: float) -> None:
+    def _build_heap(self, now: float) -> None:
         """Build the heap of (first planned time after `now`, index of the timetable)."""
         self._heap = sorted(
-            (table.planned_times_around(now)[1], index) for index, table in enumerate(self._tables)
+            (table.planned_times_around(now)[1], index) for index, table in enumerate(self._timetables)
         )
 
 

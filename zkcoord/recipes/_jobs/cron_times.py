@@ -16,17 +16,19 @@ from datetime import datetime, timedelta, tzinfo
 from zkcoord import ConfigError
 
 #: No clock change is larger, and no two are closer together.
-_CHANGE_S = 86_400
+_MAX_CLOCK_CHANGE_S = 86_400
 
 #: The search gives up after this many years, as cronsim does.
-_YEARS = 50
+_MAX_SEARCH_YEARS = 50
 
 _EPOCH = datetime(1970, 1, 1)
 
 
 def planned_times_around(cron: str, zone: tzinfo, moment: float) -> tuple[float, float]:
     """Return the last planned time up to a moment, and the first after it, in seconds since 1970."""
-    return _nearest(cron, zone, math.floor(moment) + 1, -1), _nearest(cron, zone, math.floor(moment), 1)
+    return _nearest_planned_time(cron, zone, math.floor(moment) + 1, -1), _nearest_planned_time(
+        cron, zone, math.floor(moment), 1
+    )
 
 
 def follows_clock(cron: str) -> bool:
@@ -34,7 +36,7 @@ def follows_clock(cron: str) -> bool:
     return any(field.startswith("*") for field in cron.split()[:2])
 
 
-def _nearest(cron: str, zone: tzinfo, moment: int, direction: int) -> float:
+def _nearest_planned_time(cron: str, zone: tzinfo, moment: int, direction: int) -> float:
     """
     Return the nearest planned time after `moment` if `direction` is 1, and before `moment` if it is -1.
 
@@ -45,34 +47,37 @@ def _nearest(cron: str, zone: tzinfo, moment: int, direction: int) -> float:
     # At a clock change, the wall clock is out of order. So the search begins before the change, and ends after it.
     first_in_search, last_in_search = (min, max) if direction > 0 else (max, min)
     is_wildcard = follows_clock(cron)
-    start = first_in_search(_readings(zone, moment))
+    start = first_in_search(_wall_times_near(zone, moment))
     nearest = None
     end = None
     for wall_time in CronSim(cron, start, reverse=direction < 0):
-        for time in _times(wall_time, zone, is_wildcard):
+        for time in _moments_of(wall_time, zone, is_wildcard):
             if direction * time > direction * moment and (
                 nearest is None or direction * time < direction * nearest
             ):
                 nearest = time
-                end = last_in_search(_readings(zone, time))
+                end = last_in_search(_wall_times_near(zone, time))
         is_past_end = end is not None and last_in_search(wall_time, end) == wall_time
-        if is_past_end or (nearest is None and abs(wall_time.year - start.year) > _YEARS):
+        if is_past_end or (nearest is None and abs(wall_time.year - start.year) > _MAX_SEARCH_YEARS):
             break
     if nearest is None:
         raise ConfigError(f"slot {cron!r} is never due in {zone}: clock changes skip all its times")
     return nearest
 
 
-def _readings(zone: tzinfo, moment: float) -> list[datetime]:
+def _wall_times_near(zone: tzinfo, moment: float) -> list[datetime]:
     """Return what the wall clock would show at a moment with each offset that is in force near it."""
-    local_times = (datetime.fromtimestamp(moment + shift_s, zone) for shift_s in (-_CHANGE_S, _CHANGE_S))
+    local_times = (
+        datetime.fromtimestamp(moment + shift_s, zone)
+        for shift_s in (-_MAX_CLOCK_CHANGE_S, _MAX_CLOCK_CHANGE_S)
+    )
     return [
         _EPOCH + timedelta(seconds=moment) + (local_time.utcoffset() or timedelta())
         for local_time in local_times
     ]
 
 
-def _times(wall_time: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
+def _moments_of(wall_time: datetime, zone: tzinfo, is_wildcard: bool) -> list[float]:
     """
     Return when an expression runs for one of its times on the wall clock: up to two moments, in seconds since 1970.
 

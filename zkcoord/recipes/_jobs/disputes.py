@@ -37,22 +37,22 @@ from zkcoord.recipes._jobs.zones import zone_named
 RECORD_NAME = f"{SLOT_PREFIX}%dispute"
 
 #: The hosts of a schedule count as gone once they have missed this many heartbeats.
-MISSED_BEATS = 3
+MAX_MISSED_HEARTBEATS = 3
 
 #: Limits of the seconds between two heartbeats. Silence must be noticed before a run is overdue, after two minutes.
-_SHORTEST_BEAT_S = 1.0
-LONGEST_BEAT_S = 25.0
+_MIN_HEARTBEAT_INTERVAL_S = 1.0
+MAX_HEARTBEAT_INTERVAL_S = 25.0
 
 #: A dispute outlasts the rival's next planned time by this many seconds, which covers a slow deployment.
 _LINGER_S = 3_600.0
 
 #: How many planned times are compared in the search for one that two schedules share.
-_MOST_STEPS = 100
+_MAX_COMPARED_TIMES = 100
 
 
 def heartbeat_interval_s(gap_s: float) -> float:
     """Return the seconds between two heartbeats for a schedule whose runs are `gap_s` apart."""
-    return min(LONGEST_BEAT_S, max(_SHORTEST_BEAT_S, gap_s / MISSED_BEATS))
+    return min(MAX_HEARTBEAT_INTERVAL_S, max(_MIN_HEARTBEAT_INTERVAL_S, gap_s / MAX_MISSED_HEARTBEATS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +63,10 @@ class Dispute:
 
     holder: str = ""  # the schedule whose hosts have sent the last heartbeat
     beat_at: float = 0.0  # when that heartbeat was sent
-    beat_s: float = LONGEST_BEAT_S  # the seconds until the next heartbeat
+    beat_s: float = MAX_HEARTBEAT_INTERVAL_S  # the seconds until the next heartbeat
     rival: str = ""  # the conflicting schedule
     rival_at: float = 0.0  # the next planned time of the rival
-    rival_beat_s: float = LONGEST_BEAT_S  # the seconds between the heartbeats of the rival schedule
+    rival_beat_s: float = MAX_HEARTBEAT_INTERVAL_S  # the seconds between the heartbeats of the rival schedule
 
     def is_expired(self, now: float) -> bool:
         return now > self.rival_at + _LINGER_S
@@ -111,7 +111,9 @@ def dispute_of(fields: dict[str, Any] | None) -> Dispute:
     ):
         return Dispute()
     return (
-        dispute if _SHORTEST_BEAT_S <= min(intervals_s) <= max(intervals_s) <= LONGEST_BEAT_S else Dispute()
+        dispute
+        if _MIN_HEARTBEAT_INTERVAL_S <= min(intervals_s) <= max(intervals_s) <= MAX_HEARTBEAT_INTERVAL_S
+        else Dispute()
     )
 
 
@@ -125,7 +127,7 @@ class ConflictingSchedule:
     def __init__(self, *, is_starting: bool) -> None:
         self.stored_schedule = ""  # the job's schedule at the last poll
         self._is_starting = is_starting
-        self._beat_at = 0.0  # the time of the last heartbeat that this timer has seen
+        self._last_heartbeat_at = 0.0  # the time of the last heartbeat that this timer has seen
         self._polled_at = 0.0
         self._silent_s = 0.0  # for how long no new heartbeat has been seen
         self._expected_at = 0.0  # when the stored schedule has its next run
@@ -150,27 +152,27 @@ class ConflictingSchedule:
         self._expected_at = next_at
         if dispute.holder == stored:
             self._is_starting = False
-            return self._silence_s(dispute, now) >= MISSED_BEATS * dispute.beat_s
-        self._beat_at = 0.0
+            return self._update_silence_s(dispute, now) >= MAX_MISSED_HEARTBEATS * dispute.beat_s
+        self._last_heartbeat_at = 0.0
         if dispute.rival == own_schedule and not dispute.is_expired(now):
             # The dispute already has this timer's schedule, so this is a restart, not a deployment.
             self._is_starting = False
         return self._is_starting or now > (next_at + overdue_at) / 2
 
-    def _silence_s(self, dispute: Dispute, now: float) -> float:
+    def _update_silence_s(self, dispute: Dispute, now: float) -> float:
         """
         Update and return the seconds for which the hosts with the stored schedule have sent no heartbeat.
 
         Only the first poll compares the clocks of two hosts. An outage or a suspend between two polls counts
         as one missed heartbeat.
         """
-        if not self._beat_at:
+        if not self._last_heartbeat_at:
             self._silent_s = max(0.0, now - dispute.beat_at)
-        elif dispute.beat_at != self._beat_at:
+        elif dispute.beat_at != self._last_heartbeat_at:
             self._silent_s = 0.0
         else:
             self._silent_s += min(dispute.beat_s, abs(now - self._polled_at))
-        self._beat_at = dispute.beat_at
+        self._last_heartbeat_at = dispute.beat_at
         self._polled_at = now
         return self._silent_s
 
@@ -186,8 +188,8 @@ class ConflictingSchedule:
         if not planned <= now < following:
             return False
         gap_s = following - planned
-        time_to_notice_silence_s = (MISSED_BEATS + 1) * heartbeat_interval_s(gap_s)
-        if self._beat_at < planned and now - planned <= time_to_notice_silence_s:
+        time_to_notice_silence_s = (MAX_MISSED_HEARTBEATS + 1) * heartbeat_interval_s(gap_s)
+        if self._last_heartbeat_at < planned and now - planned <= time_to_notice_silence_s:
             return True
         last_at = max((run.asked for run in history.counted_attempts()), default=0.0)
         return self._expected_at < following and last_at < planned - gap_s / 2
@@ -215,7 +217,7 @@ def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) ->
     first_missed = first_missed_time(stored, history)
     # Step back from `now`, each time to the earlier of the two schedules' last times, until they are the
     # same.
-    for _ in range(_MOST_STEPS):
+    for _ in range(_MAX_COMPARED_TIMES):
         moment, later = sorted(
             (stored.planned_times_around(moment)[0], table.planned_times_around(moment)[0])
         )

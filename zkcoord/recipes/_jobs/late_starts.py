@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from zkcoord.recipes._jobs.slots import JobAttempt, Slot, schedule_text
 
 #: Timers start within this many seconds of the planned time, by the clock of their own host.
-_PUNCTUAL_S = 120.0
+_MAX_START_DELAY_S = 120.0
 
 #: For a frequent job the limit is shorter, since a cron with another schedule is off by whole minutes.
 _UNDER_A_MINUTE_S = 50.0
@@ -25,7 +25,7 @@ def late_start_warning(path: str, slot: Slot, allowed_s: float, last: JobAttempt
     Return None if the schedule has no exact times, or the start came in time or at most `allowed_s` later. No
     run is lost either if the start came together with the start that made the slot's `last` attempt.
     """
-    punctual_s = min(_PUNCTUAL_S, max(slot.gap_s / 6, min(slot.gap_s / 2, _UNDER_A_MINUTE_S)))
+    punctual_s = min(_MAX_START_DELAY_S, max(slot.gap_s / 6, min(slot.gap_s / 2, _UNDER_A_MINUTE_S)))
     if not slot.is_exact or slot.asked - slot.due <= allowed_s + punctual_s:
         return None
     if last and abs(slot.asked - last.asked) <= punctual_s:

@@ -18,7 +18,7 @@ from itertools import count
 from typing import Any, cast
 
 from zkcoord import ConfigError, Grant, ZkCoordError, quote, znodes
-from zkcoord.recipes._jobs.old_slots_async import _CONVERT_S
+from zkcoord.recipes._jobs.old_slots_async import _MIN_CONVERT_TIMEOUT_S
 from zkcoord.recipes._jobs.old_slots_async import CONVERTED_SLOT_DATA as CONVERTED_SLOT_DATA
 from zkcoord.recipes._jobs.old_slots_async import convert_legacy_job_async as convert_legacy_job_async
 from zkcoord.recipes._jobs.old_slots_async import legacy_slot_names as legacy_slot_names
@@ -40,7 +40,7 @@ def convert_legacy_job(record: Record, grant: Grant, client: Any, deadline: Dead
     from zkcoord._stores.zookeeper.znodes.calls import get, get_many
 
     zk_grant = cast("ZkGrant", grant)  # the first release knew no other store
-    deadline = deadline.at_least(_CONVERT_S)
+    deadline = deadline.at_least(_MIN_CONVERT_TIMEOUT_S)
     for tries in count(1):
         job_znode = get(record.path, client=client, timeout=deadline)
         names = legacy_slot_names(record, job_znode)

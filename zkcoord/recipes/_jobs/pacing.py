@@ -14,7 +14,7 @@ import math
 from collections import deque
 
 #: At most this many starting jobs wait for their store's first reply at a time.
-MOST_STARTING = 16
+MAX_STARTING = 16
 
 #: If none of them gets a reply for this many seconds, more jobs may start, since those may use another store.
 STALLED_S = 1.0
@@ -29,14 +29,14 @@ class StartThrottle[T]:
     def __init__(self) -> None:
         self._runs: deque[T] = deque()
         self._polls: deque[T] = deque()
-        self._is_turn_of_polls = False
+        self._prefers_polls = False
         self._starting: set[T] = set()  # the admitted starts that have had no reply yet
-        self._moved_at = -math.inf  # when a start was last admitted, or had its reply
+        self._last_progress_at = -math.inf  # when a start was last admitted, or had its reply
 
     @property
     def next_at(self) -> float:
         """When `admit` will return a start, even if no reply comes; infinity if none is queued."""
-        return self._moved_at + STALLED_S if self._runs or self._polls else math.inf
+        return self._last_progress_at + STALLED_S if self._runs or self._polls else math.inf
 
     def add(self, start: T, *, is_poll: bool) -> None:
         """Queue a start, for `admit` to return later."""
@@ -46,19 +46,19 @@ class StartThrottle[T]:
         """
         Return the next queued start; None if there is none, or too many starts wait for their first reply.
         """
-        if now >= self._moved_at + STALLED_S:
+        if now >= self._last_progress_at + STALLED_S:
             self._starting.clear()
-        if len(self._starting) >= MOST_STARTING or not (self._runs or self._polls):
+        if len(self._starting) >= MAX_STARTING or not (self._runs or self._polls):
             return None
-        self._is_turn_of_polls = not self._is_turn_of_polls
-        queue = self._polls if self._polls and (self._is_turn_of_polls or not self._runs) else self._runs
+        self._prefers_polls = not self._prefers_polls
+        queue = self._polls if self._polls and (self._prefers_polls or not self._runs) else self._runs
         start = queue.popleft()
         self._starting.add(start)
-        self._moved_at = now
+        self._last_progress_at = now
         return start
 
     def mark_replied(self, start: T, now: float) -> None:
         """Record that a start has had its first reply, or has ended, so that another can be admitted."""
         if start in self._starting:
             self._starting.remove(start)
-            self._moved_at = now
+            self._last_progress_at = now

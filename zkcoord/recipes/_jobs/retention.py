@@ -38,25 +38,25 @@ SWEEP_BATCH_SIZE = 250
 #: The minimum and maximum number of runs from one sweep to the next, for a job that has `KEPT_NAMES` named
 #: slots.
 MIN_RUNS_BETWEEN_SWEEPS = 16
-_LATEST = SWEEP_BATCH_SIZE // 2
+_MAX_RUNS_BETWEEN_SWEEPS = SWEEP_BATCH_SIZE // 2
 
 #: The names that schedules give to their slots.
-_OF_SCHEDULE = re.compile(r"\d{4}-(W\d\d|\d\d(-\d\d(T[\d:]+Z)?)?)")
+_SCHEDULED_SLOT_NAME = re.compile(r"\d{4}-(W\d\d|\d\d(-\d\d(T[\d:]+Z)?)?)")
 
 #: A date without a year that is older than this has come round again.
 _LAST_YEAR_S = 270 * 86_400.0
 
 _MONTH = "jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(tember)?|oct(ober)?|(nov|dec)(ember)?"
 #: A quarter, a week of the year, or the name of a month.
-_SEASON = rf"(?<![a-z])(q[1-4]|(w|week)[\W_]?\d\d?|{_MONTH})(?![a-z\d])"
+_PART_OF_YEAR = rf"(?<![a-z])(q[1-4]|(w|week)[\W_]?\d\d?|{_MONTH})(?![a-z\d])"
 
 #: Such as "12-01", "W07", "Q1", "Jan 15" and "invoices-may".
-_YEARLESS = re.compile(rf"\d\d-\d\d|(\d\d?[\W_]|\D*){_SEASON}([\W_]\d\d?)?", re.IGNORECASE)
+_DATE_WITHOUT_YEAR = re.compile(rf"\d\d-\d\d|(\d\d?[\W_]|\D*){_PART_OF_YEAR}([\W_]\d\d?)?", re.IGNORECASE)
 
 
 def has_form_of_schedule(name: str) -> bool:
     """Return whether a schedule could have named this slot."""
-    return _OF_SCHEDULE.fullmatch(name) is not None
+    return _SCHEDULED_SLOT_NAME.fullmatch(name) is not None
 
 
 def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHistory) -> bool:
@@ -101,7 +101,9 @@ def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[li
     kept_times = times[len(old_paths) :]
     # Wait until the job can have more slots than it keeps, and until enough of the oldest have expired.
     runs_until_full = max(0, -surplus)
-    runs_between_sweeps = min(_LATEST, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS))
+    runs_between_sweeps = min(
+        _MAX_RUNS_BETWEEN_SWEEPS, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS)
+    )
     oldest_times = kept_times[:MIN_RUNS_BETWEEN_SWEEPS]
     earliest_at = oldest_times[-1] + REMEMBER_S if oldest_times else 0.0
     return old_paths, (runs_until_full + runs_between_sweeps, earliest_at)
@@ -113,7 +115,7 @@ def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:
     """
     if slot.schedule is not None or slot.asked < ended + _LAST_YEAR_S:
         return False
-    if _YEARLESS.fullmatch(slot.name):
+    if _DATE_WITHOUT_YEAR.fullmatch(slot.name):
         return True
     # "07" or "may-report" can be a migration. It is a date if the job's other names are, too.
     recent_slots = [*{run.slot: run.asked for run in history.runs if run.slot != slot.name}.items()][-3:]
@@ -133,4 +135,4 @@ def _may_be_date(name: str, moment: float) -> bool:
         return False
     days = [datetime.fromtimestamp(moment + day * 86_400, UTC) for day in (-1, 0, 1)]
     numbers = {f"{day:{form}}" for day in days for form in ("%m", "%V", "%U", "%W", "%j", "%m%d", "%d%m")}
-    return re.sub(r"\D", "", name) in numbers or re.search(_SEASON, name, re.IGNORECASE) is not None
+    return re.sub(r"\D", "", name) in numbers or re.search(_PART_OF_YEAR, name, re.IGNORECASE) is not None

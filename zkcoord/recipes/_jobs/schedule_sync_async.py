@@ -36,7 +36,7 @@ from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import DEFAULT_TIMEOUT_S, Deadline, Record
 
 #: The maximum time in seconds until a timer tries again to replace the schedule of a job that is running.
-_BUSY_S = 5.0
+_MAX_REPLACE_RETRY_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +63,11 @@ class AsyncScheduleSync:
     def __init__(self, job: AsyncJob, schedule: str, table: Timetable, warn: Callable[..., None]) -> None:
         self._job = job
         self._schedule = schedule
-        self._table = table
+        self._timetable = table
         self._warn = warn
         self._record = Record(f"{job.path}/{disputes.RECORD_NAME}", RECIPE)
         self._is_starting = True  # True until a poll has compared the two schedules
-        self._rival: ConflictingSchedule | None = None  # It is set while the job has another schedule.
+        self._conflict: ConflictingSchedule | None = None  # It is set while the job has another schedule.
         self._warned_of: str | None = None  # the stored schedule that this timer has warned of
         self._slots: tuple[Slot, Slot] | None = None  # the cache of `_slots_around`
 
@@ -97,10 +97,10 @@ class AsyncScheduleSync:
             next_poll_s = await self._send_heartbeat(
                 dispute_record, dispute, stored_schedule, gap_s, deadline
             )
-            return self._own(history, next_poll_s)
+            return self._result_with_own_schedule(history, next_poll_s)
 
-        conflict = self._rival or ConflictingSchedule(is_starting=self._is_starting)
-        self._rival = conflict
+        conflict = self._conflict or ConflictingSchedule(is_starting=self._is_starting)
+        self._conflict = conflict
         self._is_starting = False
         job_pauses = pauses.pauses_of(self._record.decode(pauses_record.data) if pauses_record else None)
         expected = job_pauses.next_run_times(history)
@@ -113,13 +113,13 @@ class AsyncScheduleSync:
                 rival=stored_schedule,
             )
             dispute = dispute.with_heartbeat(own_schedule, gap_s, now)
-            result = await self._replace(dispute_record, dispute, last_slot, next_slot, deadline)
-            return result or PollResult(False, history, min(_BUSY_S, dispute.beat_s))
+            result = await self._replace_schedule(dispute_record, dispute, last_slot, next_slot, deadline)
+            return result or PollResult(False, history, min(_MAX_REPLACE_RETRY_S, dispute.beat_s))
 
         updated_dispute = dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
         if updated_dispute != dispute:
             # If a heartbeat overtakes this write, the next poll records the conflicting schedule.
-            await self._put(dispute_record, updated_dispute, deadline)
+            await self._put_dispute(dispute_record, updated_dispute, deadline)
         if self._warned_of != stored_schedule:
             self._warned_of = stored_schedule
             self._warn(
@@ -156,10 +156,12 @@ class AsyncScheduleSync:
             await self._job.store.delete(self._record.path, dispute_record, deadline)
             return None
         dispute = dispute.with_heartbeat(stored_schedule, gap_s, clock.wall())
-        await self._put(dispute_record, dispute, deadline)  # A rare conflict costs one of several heartbeats.
+        await self._put_dispute(
+            dispute_record, dispute, deadline
+        )  # A rare conflict costs one of several heartbeats.
         return dispute.beat_s
 
-    async def _replace(
+    async def _replace_schedule(
         self,
         dispute_record: StoredRecord | None,
         dispute: Dispute,
@@ -176,13 +178,13 @@ class AsyncScheduleSync:
         try:
             async with self._job.lock(label="reschedule", timeout=0) as grant:
                 # The heartbeat comes first, so that no other timer finds the new schedule without one.
-                if not await self._put(dispute_record, dispute, deadline):
+                if not await self._put_dispute(dispute_record, dispute, deadline):
                     return None
                 old_history = await self._job.read_history(deadline)
                 earlier_slot = None
-                if disputes.has_missed_shared_time(old_history, self._table, clock.wall()):
+                if disputes.has_missed_shared_time(old_history, self._timetable, clock.wall()):
                     earlier_slot = planned_slot(
-                        self._schedule, planned_time_before(self._table, last_slot.asked)
+                        self._schedule, planned_time_before(self._timetable, last_slot.asked)
                     )
                 new_history, done_slot_name = disputes.with_changed_schedule(
                     old_history, last_slot, next_slot, earlier_slot
@@ -197,17 +199,17 @@ class AsyncScheduleSync:
             else replace(last_slot, name=run.slot, due=run.due, asked=run.asked, legacy_names=())
         )
         return replace(
-            self._own(new_history, dispute.beat_s),
+            self._result_with_own_schedule(new_history, dispute.beat_s),
             unfinished_slot=unfinished_slot,
             replaced_history=old_history,
         )
 
-    def _own(self, history: JobHistory, next_poll_s: float | None) -> PollResult:
+    def _result_with_own_schedule(self, history: JobHistory, next_poll_s: float | None) -> PollResult:
         """
         Return the result of a poll after which the job has this timer's schedule. Warn if it had another
         before.
         """
-        former, self._rival = self._rival, None
+        former, self._conflict = self._conflict, None
         if former is not None:
             next_at = datetime.fromtimestamp(history.next_at() or 0.0, UTC)
             schedule = schedule_text(history.schedule, history.plan)
@@ -220,7 +222,9 @@ class AsyncScheduleSync:
         self._warned_of = None
         return PollResult(True, history, next_poll_s, former)
 
-    async def _put(self, dispute_record: StoredRecord | None, dispute: Dispute, deadline: Deadline) -> bool:
+    async def _put_dispute(
+        self, dispute_record: StoredRecord | None, dispute: Dispute, deadline: Deadline
+    ) -> bool:
         """Store `dispute`. Return False, and store nothing, if its record has changed since it was read."""
         data = self._record.encode(**dispute.fields())
         return await self._job.store.put(self._record.path, dispute_record, data, deadline)
@@ -231,6 +235,6 @@ class AsyncScheduleSync:
         poll.
         """
         if self._slots is None or not self._slots[0].asked <= moment < self._slots[1].asked:
-            planned, following = self._table.planned_times_around(moment)
+            planned, following = self._timetable.planned_times_around(moment)
             self._slots = planned_slot(self._schedule, planned), planned_slot(self._schedule, following)
         return self._slots

@@ -17,11 +17,11 @@ from traceback import walk_tb
 from zkcoord.recipes._jobs.outcomes import AttemptOutcome
 
 #: Requests for a retry that a function may return.
-_RETURNED = {"celery.Retry", "rq.Retry"}
+_RETURNED_SIGNALS = {"celery.Retry", "rq.Retry"}
 
 #: Exceptions that count as one failed attempt. The time limits of arq, Dramatiq and taskiq are no
 #: `Exception`, and so end the call anyway.
-_FAILED = {
+_FAILURE_SIGNALS = {
     *("arq.Retry", "arq.RetryJob"),
     *("billiard.SoftTimeLimitExceeded", "celery.Reject", "celery.Retry"),
     *("dramatiq.RateLimitExceeded", "dramatiq.Retry"),
@@ -33,9 +33,9 @@ _FAILED = {
 
 #: Functions raise these after finished work, but also after failures. So nobody repeats the slot, and it is
 #: not done.
-_NO_RESULT = {"celery.Ignore", "taskiq.NoResultError"}
+_NO_RESULT_SIGNALS = {"celery.Ignore", "taskiq.NoResultError"}
 
-_IN_DOUBT = (
+_UNKNOWN_OUTCOME_HINT = (
     "the work may be done, so it is not repeated: to mark it done, return, and raise this outside the job"
 )
 
@@ -47,15 +47,18 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     """
     error = outcome.error
     queue_signal = outcome.value if error is None else error
-    names = {_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(queue_signal).__mro__}
-    names &= _RETURNED if error is None else _FAILED | _NO_RESULT
+    names = {
+        _qualified_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(queue_signal).__mro__
+    }
+    names &= _RETURNED_SIGNALS if error is None else _FAILURE_SIGNALS | _NO_RESULT_SIGNALS
     is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
     if not names or (is_celerys and not _reaches_celery(queue_signal, names)):
         return outcome
-    if error is not None and names & _NO_RESULT:
+    if error is not None and names & _NO_RESULT_SIGNALS:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         frames_by_function = {
-            _name(frame.f_globals.get("__name__"), frame.f_code.co_qualname): frame for frame in frames
+            _qualified_name(frame.f_globals.get("__name__"), frame.f_code.co_qualname): frame
+            for frame in frames
         }
         # `Task.replace` has sent the task that does the work, so the slot is done. That is not so if it has
         # replaced only a task that the function has called.
@@ -64,7 +67,9 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
         ].request.called_directly:
             return AttemptOutcome(0, error=error, saw_no_loss=outcome.saw_no_loss)
         if "taskiq.Context.requeue" not in frames_by_function:
-            return replace(outcome, error_text=f"{type(error).__name__}: {_IN_DOUBT}", is_final=True)
+            return replace(
+                outcome, error_text=f"{type(error).__name__}: {_UNKNOWN_OUTCOME_HINT}", is_final=True
+            )
     return replace(
         outcome,
         exit_code=1,
@@ -73,7 +78,7 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     )
 
 
-def _name(module: object, name: str) -> str:
+def _qualified_name(module: object, name: str) -> str:
     """Return `name` with the top-level package of `module` before it, such as "celery.Retry"."""
     return f"{str(module).partition('.')[0]}.{name}"
 

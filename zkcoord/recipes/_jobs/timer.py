@@ -34,11 +34,11 @@ from zkcoord.recipes._jobs.disputes import ConflictingSchedule, stored_timetable
 from zkcoord.recipes._jobs.pacing import StartThrottle
 from zkcoord.recipes._jobs.schedule_sync import PollResult, ScheduleSync
 from zkcoord.recipes._jobs.slots import JobHistory, Slot, schedule_text
-from zkcoord.recipes._jobs.timer_async import _STALLED
-from zkcoord.recipes._jobs.timer_async import LEAVE_S as LEAVE_S
-from zkcoord.recipes._jobs.timer_async import LOOK_S as LOOK_S
-from zkcoord.recipes._jobs.timer_async import MOST_HUNG as MOST_HUNG
-from zkcoord.recipes._jobs.timer_async import STOP_LOOK_S as STOP_LOOK_S
+from zkcoord.recipes._jobs.timer_async import _STALLED_REASON
+from zkcoord.recipes._jobs.timer_async import IDLE_WORKERS_TIMEOUT_S as IDLE_WORKERS_TIMEOUT_S
+from zkcoord.recipes._jobs.timer_async import MAX_HUNG_CALLS as MAX_HUNG_CALLS
+from zkcoord.recipes._jobs.timer_async import MAX_SLEEP_S as MAX_SLEEP_S
+from zkcoord.recipes._jobs.timer_async import STOP_POLL_S as STOP_POLL_S
 from zkcoord.recipes._jobs.timer_async import AsyncJobTimer as AsyncJobTimer
 from zkcoord.recipes._jobs.timer_jobs import RETRY_PAUSE_S, SlotParticipation, TimerJob, is_outage
 
@@ -47,9 +47,9 @@ class _JobState:
     """What the timer knows of one job."""
 
     def __init__(self, entry: TimerJob) -> None:
-        self.entry = entry
-        self.keeper = ScheduleSync(entry.job, entry.schedule, entry.timetable, entry.warn)
-        self.is_known = False  # whether its first poll has ended
+        self.timer_job = entry
+        self.schedule_sync = ScheduleSync(entry.job, entry.schedule, entry.timetable, entry.warn)
+        self.was_polled = False  # whether its first poll has ended
         self.may_run = False  # whether the job had this timer's schedule at the last poll
         self.is_in_outage = False  # whether the last poll failed because the store was unavailable
         self.due: PendingRun | None = None  # the newest slot that waits for its run
@@ -81,12 +81,12 @@ class JobTimer:
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
         self._inbox: deque[Callable[[], None]] = deque()  # calls that workers have posted to the ticker
-        self._pace: StartThrottle[_PendingStart] = StartThrottle()
+        self._throttle: StartThrottle[_PendingStart] = StartThrottle()
         self._polls: list[tuple[float, int, _JobState]] = []  # a heap, by `poll_at`
         self._poll_numbers = count()  # breaks ties in that heap
         self._next_hung_at = math.inf  # the earliest time at which a run may count as hung
         self._no_threads_until = -math.inf  # no worker is started until then, after a start has failed
-        self._began = clock.wall()
+        self._started_at = clock.wall()
         self._ticker: Any = None
         #: Set when the user's ``stop(timeout=…)`` has given up. A later `stop` without a timeout then warns
         #: of the jobs that it waits for, once.
@@ -95,12 +95,12 @@ class JobTimer:
 
     def start(self) -> None:
         """Import what the jobs' stores need, and start the ticker."""
-        clients = [state.entry.job.client for state in self._states]
+        clients = [state.timer_job.job.client for state in self._states]
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
                 import_store(client)
         self._ticker = spawn(
-            self._tick, Agenda([state.entry.timetable for state in self._states], self._began)
+            self._tick, Agenda([state.timer_job.timetable for state in self._states], self._started_at)
         )
 
     # --- stopping, from any thread
@@ -118,7 +118,7 @@ class JobTimer:
         return bool(self._busy_runs())
 
     def _busy_runs(self) -> list[SlotParticipation]:
-        return [run for run in self._runs() if run.is_busy and run.worker not in self._callers()]
+        return [run for run in self._runs() if run.is_busy and run.worker not in self._calling_workers()]
 
     def stop(self, timeout: float | None = None) -> bool:
         """
@@ -133,13 +133,13 @@ class JobTimer:
                 return False
             if timeout is None and self.is_overdue and not self._has_warned:
                 self._warn_overdue()
-            OneShotEvent().wait_until(clock.now() + STOP_LOOK_S)
+            OneShotEvent().wait_until(clock.now() + STOP_POLL_S)
         # The other workers are leaving the queues of their locks. A worker that waits for a silent server is
         # left behind; it begins no work.
-        deadline = min(deadline, clock.now() + LEAVE_S)
-        while self._others() and clock.now() < deadline:
-            OneShotEvent().wait_until(clock.now() + STOP_LOOK_S / 10)
-        return not any(run.is_hung and run.worker not in self._callers() for run in self._runs())
+        deadline = min(deadline, clock.now() + IDLE_WORKERS_TIMEOUT_S)
+        while self._live_workers() and clock.now() < deadline:
+            OneShotEvent().wait_until(clock.now() + STOP_POLL_S / 10)
+        return not any(run.is_hung and run.worker not in self._calling_workers() for run in self._runs())
 
     def _warn_overdue(self) -> None:
         """Warn of each run that `stop` now waits for without a timeout."""
@@ -152,7 +152,7 @@ class JobTimer:
             )
             run.timer_job.warn("scheduler.stop_overdue", text, slot=name)
 
-    def _callers(self) -> list[Any]:
+    def _calling_workers(self) -> list[Any]:
         """Return the workers that the caller cannot wait for: itself and, in a hook, the worker of its job."""
         hook_worker = hook_caller.get()
         return [current()] if hook_worker is None else [current(), hook_worker]
@@ -161,13 +161,17 @@ class JobTimer:
         """Return the current and the hung runs of all jobs."""
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
-    def _others(self) -> list[Any]:
+    def _live_workers(self) -> list[Any]:
         """
         Return the ticker and the workers that are still alive, without those that the caller cannot wait for.
         """
         pollers = (state.poller for state in self._states)
         workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
-        return [worker for worker in workers if worker not in (None, *self._callers()) and worker.is_alive()]
+        return [
+            worker
+            for worker in workers
+            if worker not in (None, *self._calling_workers()) and worker.is_alive()
+        ]
 
     # --- the workers
 
@@ -185,7 +189,7 @@ class JobTimer:
         self._inbox.append(partial(action, *arguments))
         self._wakeup.set()
 
-    def _take_part(self, start: _PendingStart, run: SlotParticipation) -> None:
+    def _run_slot(self, start: _PendingStart, run: SlotParticipation) -> None:
         """The worker of a run: run the slot, and notify the ticker of the end."""
         self._name_worker(f"zkcoord-job {run.timer_job.job.path}")
         try:
@@ -196,9 +200,9 @@ class JobTimer:
     def _poll(self, start: _PendingStart) -> None:
         """The worker of a poll: read the job's schedule, and post the result or the error to the ticker."""
         state = start.state
-        self._name_worker(f"zkcoord-schedule {state.entry.job.path}")
+        self._name_worker(f"zkcoord-schedule {state.timer_job.job.path}")
         try:
-            result = state.keeper.poll(clock.wall() if state.is_known else self._began)
+            result = state.schedule_sync.poll(clock.wall() if state.was_polled else self._started_at)
         except Exception as error:
             signals.forward_to_main_greenlet(error)
             self._post(self._on_poll_failed, start, error)
@@ -215,7 +219,9 @@ class JobTimer:
         except Exception as error:  # Nobody waits for the ticker's result.
             signals.forward_to_main_greenlet(error)
             for state in self._states:
-                state.entry.log_error("scheduler.not_scheduled", "is no longer scheduled on this host", error)
+                state.timer_job.log_error(
+                    "scheduler.not_scheduled", "is no longer scheduled on this host", error
+                )
 
     def _tick_until_stopped(self, agenda: Agenda) -> None:
         """
@@ -233,9 +239,9 @@ class JobTimer:
             self._queue_due_runs(agenda)
             self._queue_due_polls()
             if clock.now() >= self._next_hung_at:
-                self._leave_hung_runs()
-            while clock.now() >= self._no_threads_until and (start := self._pace.admit(clock.now())):
-                self._begin(start)
+                self._abandon_hung_runs()
+            while clock.now() >= self._no_threads_until and (start := self._throttle.admit(clock.now())):
+                self._start_worker(start)
             wakeup.wait_until(self._next_tick_at(agenda))
 
     def _next_tick_at(self, agenda: Agenda) -> float:
@@ -244,13 +250,13 @@ class JobTimer:
         queued start.
         """
         return min(
-            clock.now() + min(LOOK_S, agenda.next_at - clock.wall()),
+            clock.now() + min(MAX_SLEEP_S, agenda.next_at - clock.wall()),
             self._polls[0][0] if self._polls else math.inf,
             self._next_hung_at,
-            self._no_threads_until if clock.now() < self._no_threads_until else self._pace.next_at,
+            self._no_threads_until if clock.now() < self._no_threads_until else self._throttle.next_at,
         )
 
-    def _begin(self, start: _PendingStart) -> None:
+    def _start_worker(self, start: _PendingStart) -> None:
         """
         Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all
         starts.
@@ -262,10 +268,10 @@ class JobTimer:
             else:
                 self._begin_run(start)
         except RuntimeError as error:
-            state.entry.warn("scheduler.start_delayed", f"cannot start yet: {error}", reason=str(error))
+            state.timer_job.warn("scheduler.start_delayed", f"cannot start yet: {error}", reason=str(error))
             self._no_threads_until = clock.now() + RETRY_PAUSE_S
-            self._pace.mark_replied(start, clock.now())
-            self._pace.add(start, is_poll=start.is_poll)
+            self._throttle.mark_replied(start, clock.now())
+            self._throttle.add(start, is_poll=start.is_poll)
 
     # --- runs
 
@@ -278,8 +284,8 @@ class JobTimer:
         slots: dict[str, Slot] = {}
         for job_index, expected, planned, following in agenda.due(clock.wall()):
             state = self._states[job_index]
-            state.entry.warn_times_left_out(state.entry.timetable, expected, planned, _STALLED)
-            schedule = state.entry.schedule
+            state.timer_job.warn_times_left_out(state.timer_job.timetable, expected, planned, _STALLED_REASON)
+            schedule = state.timer_job.schedule
             if schedule not in slots:
                 slots[schedule] = planned_slot(schedule, planned)
             self._on_due(state, PendingRun(slots[schedule], following, clock.now()))
@@ -291,11 +297,11 @@ class JobTimer:
         If the job had another schedule at the last poll, or has not been polled yet, queue a poll instead.
         """
         if state.due is not None and state.due.slot.name != pending_run.slot.name:
-            state.entry.warn_skipped(state.due.slot, self._obstacle(state))
+            state.timer_job.warn_skipped(state.due.slot, self._delay_reason(state))
         elif state.run is not None and state.run.is_working:
             name = pending_run.slot.name
-            reason = self._obstacle(state)
-            state.entry.warn(
+            reason = self._delay_reason(state)
+            state.timer_job.warn(
                 "scheduler.run_delayed", f"{name} has to wait: {reason}", slot=name, reason=reason
             )
         state.due = pending_run
@@ -305,7 +311,7 @@ class JobTimer:
             self._queue_poll(state)
 
     @staticmethod
-    def _obstacle(state: _JobState) -> str:
+    def _delay_reason(state: _JobState) -> str:
         """Return why a planned time of a job has not begun."""
         run = state.run
         if run is not None and run.is_working:
@@ -322,7 +328,7 @@ class JobTimer:
         """
         if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
             state.run_queued_at = clock.now()
-            self._pace.add(_PendingStart(state, is_poll=False), is_poll=False)
+            self._throttle.add(_PendingStart(state, is_poll=False), is_poll=False)
 
     def _begin_run(self, start: _PendingStart) -> None:
         """
@@ -335,26 +341,29 @@ class JobTimer:
         pending_run = state.retry or state.due
         if pending_run is None or not state.may_run:  # A poll has found another schedule meanwhile.
             state.run_queued_at = None
-            self._pace.mark_replied(start, clock.now())
+            self._throttle.mark_replied(start, clock.now())
             return
         pending_run.add_queue_delay(state.run_queued_at, clock.now())
-        if len(state.hung) < MOST_HUNG:
+        if len(state.hung) < MAX_HUNG_CALLS:
             run = SlotParticipation(
-                state.entry, pending_run, self._stopped, partial(self._post, self._on_progress, start)
+                state.timer_job, pending_run, self._stopped, partial(self._post, self._on_progress, start)
             )
             state.run = run  # Set this before the worker starts, so that `request_stop` finds the run.
             try:
-                run.worker = spawn(self._take_part, start, run)
+                run.worker = spawn(self._run_slot, start, run)
             except RuntimeError:
                 state.run = None
                 raise
         else:
-            reason = f"{MOST_HUNG} earlier calls still hang. Restart this process, and give the function's I/O timeouts"
+            reason = (
+                f"{MAX_HUNG_CALLS} earlier calls still hang. Restart this process,"
+                " and give the function's I/O timeouts"
+            )
             text = f"{pending_run.slot.name} is skipped on this host: {reason}"
-            state.entry.log_event(
+            state.timer_job.log_event(
                 logging.ERROR, "scheduler.run_skipped", text, slot=pending_run.slot.name, reason=reason
             )
-            self._pace.mark_replied(start, clock.now())
+            self._throttle.mark_replied(start, clock.now())
         if pending_run is state.retry:
             state.retry = None
         else:
@@ -367,7 +376,7 @@ class JobTimer:
         Handle a run's first reply from the store, which lets another job start, or a new time at which it
         counts as hung.
         """
-        self._pace.mark_replied(start, clock.now())
+        self._throttle.mark_replied(start, clock.now())
         self._next_hung_at = min(self._next_hung_at, run.hung_at)
 
     def _on_run_ended(self, start: _PendingStart, run: SlotParticipation) -> None:
@@ -378,11 +387,13 @@ class JobTimer:
         poll.
         """
         state = start.state
-        self._pace.mark_replied(start, clock.now())
+        self._throttle.mark_replied(start, clock.now())
         if run is not state.run:
             state.hung.remove(run)
             name = run.pending_run.slot.name
-            state.entry.warn("scheduler.call_returned", f"the hung call for {name} has returned", slot=name)
+            state.timer_job.warn(
+                "scheduler.call_returned", f"the hung call for {name} has returned", slot=name
+            )
             return
         state.run = None
         if run.has_other_schedule:
@@ -392,7 +403,7 @@ class JobTimer:
             self._queue_poll(state)
         self._queue_run(state)
 
-    def _leave_hung_runs(self) -> None:
+    def _abandon_hung_runs(self) -> None:
         """
         Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry
         its slot.
@@ -411,12 +422,13 @@ class JobTimer:
             state.retry = PendingRun(
                 run.pending_run.slot, run.pending_run.next_planned_at, clock.now(), is_retry=True
             )
-            state.entry.log_event(
+            state.timer_job.log_event(
                 logging.ERROR,
                 "scheduler.call_hung",
                 f"the call for {run.pending_run.slot.name} still runs after"
-                f" max_hold={state.entry.unstoppable_after_s:g}, and cannot be stopped: the job continues without it"
-                f" (hung call {len(state.hung)} of at most {MOST_HUNG})",
+                f" max_hold={state.timer_job.unstoppable_after_s:g}, and cannot be stopped:"
+                " the job continues without it"
+                f" (hung call {len(state.hung)} of at most {MAX_HUNG_CALLS})",
                 slot=run.pending_run.slot.name,
                 hung=len(state.hung),
             )
@@ -429,7 +441,7 @@ class JobTimer:
         if state.poller is None and state.poll_queued_at is None:
             state.poll_at = math.inf
             state.poll_queued_at = clock.now()
-            self._pace.add(_PendingStart(state, is_poll=True), is_poll=True)
+            self._throttle.add(_PendingStart(state, is_poll=True), is_poll=True)
 
     def _queue_due_polls(self) -> None:
         """Queue the polls whose time has come."""
@@ -453,7 +465,7 @@ class JobTimer:
         """Mark a poll as ended, and plan the next one in `next_poll_s` seconds; None = plan none."""
         state = start.state
         state.poller = None
-        self._pace.mark_replied(start, clock.now())
+        self._throttle.mark_replied(start, clock.now())
         if next_poll_s is not None:
             state.poll_at = clock.now() + next_poll_s
             heapq.heappush(self._polls, (state.poll_at, next(self._poll_numbers), state))
@@ -467,7 +479,7 @@ class JobTimer:
         if is_outage(error):
             if not state.is_in_outage:
                 reason = explain(error)
-                state.entry.warn(
+                state.timer_job.warn(
                     "scheduler.store_unavailable", f"waits for its store: {reason}", reason=reason
                 )
             state.is_in_outage = True
@@ -475,11 +487,11 @@ class JobTimer:
             return
         state.is_in_outage = False
         # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
-        state.entry.log_error("scheduler.not_scheduled", "cannot be scheduled", error)
+        state.timer_job.log_error("scheduler.not_scheduled", "cannot be scheduled", error)
         self._end_poll(start, None)
-        if state.is_known and not state.may_run:
+        if state.was_polled and not state.may_run:
             state.due = None  # Its run would be refused again, and cause the same poll.
-        state.is_known = True
+        state.was_polled = True
         state.may_run = True
         self._queue_run(state)
 
@@ -494,9 +506,9 @@ class JobTimer:
             self._leave_to_others(state, result.history)
         elif result.former_schedule is not None:
             self._catch_up_after_change(state, result, result.former_schedule)
-        elif not state.is_known:
-            self._catch_up(state, result.history, self._began)
-        state.is_known = True
+        elif not state.was_polled:
+            self._catch_up(state, result.history, self._started_at)
+        state.was_polled = True
         state.is_in_outage = False
         state.may_run = result.has_own_schedule
         self._queue_run(state)
@@ -512,7 +524,7 @@ class JobTimer:
                 f"the job has the schedule {schedule_text(history.schedule, history.plan)} of other hosts"
             )
             name = state.due.slot.name
-            state.entry.warn(
+            state.timer_job.warn(
                 "scheduler.run_skipped", f"{name} is not run: {reason}", slot=name, reason=reason
             )
             state.left_to_others = state.due
@@ -529,7 +541,7 @@ class JobTimer:
         That is a missed time of this timer's schedule, and an unfinished slot of the former schedule. Missed
         times of the former schedule only get a warning.
         """
-        timer_job = state.entry
+        timer_job = state.timer_job
         now = clock.wall()
         missed, state.left_to_others = state.left_to_others, None
         if missed and former.should_catch_up(missed.slot.asked, missed.next_planned_at, result.history, now):
@@ -560,7 +572,7 @@ class JobTimer:
 
         Earlier missed times only get a warning.
         """
-        timer_job = state.entry
+        timer_job = state.timer_job
         planned, following = timer_job.timetable.planned_times_around(moment)
         slot = planned_slot(timer_job.schedule, planned)
         if not needs_catch_up(slot, history):

@@ -25,7 +25,7 @@ from zkcoord.recipes._jobs.agenda import PendingRun, latest_start, planned_time_
 from zkcoord.recipes._jobs.jobs import MIN_REQUEST_TIMEOUT_S, Job
 from zkcoord.recipes._jobs.loop import CallCancelled, SlotLoop, StartTooLate
 from zkcoord.recipes._jobs.slots import Slot, SlotState, is_schedule_mismatch
-from zkcoord.recipes._jobs.timer_jobs_async import _NOTICE_S
+from zkcoord.recipes._jobs.timer_jobs_async import _MIN_HUNG_GRACE_S
 from zkcoord.recipes._jobs.timer_jobs_async import RETRY_PAUSE_S as RETRY_PAUSE_S
 from zkcoord.recipes._jobs.timer_jobs_async import AsyncSlotParticipation as AsyncSlotParticipation
 from zkcoord.recipes._jobs.timer_jobs_async import AsyncTimerJob as AsyncTimerJob
@@ -177,7 +177,7 @@ class SlotParticipation:
                 # Decorators around the job's function may use SQLAlchemy sessions outside the loop.
                 with SessionChanges(timer_job.job.path) as decorator_changes:
                     try:
-                        return timer_job.run_slot(slot, partial(self._admit, decorator_changes))
+                        return timer_job.run_slot(slot, partial(self._configure_loop, decorator_changes))
                     finally:
                         if self.loop and self.loop.has_failed:  # unless the decorators have cleaned up
                             roll_back(decorator_changes, timer_job.job.path)
@@ -196,7 +196,7 @@ class SlotParticipation:
                 if isinstance(error, BusyWithoutWait) or (
                     has_only_waited and isinstance(error, AcquireTimeoutError)
                 ):
-                    return self._tell_if_blocked()
+                    return self._warn_if_blocked()
                 is_in_time = clock.wall() < latest_start(self.pending_run, timer_job.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
                     timer_job.log_error(
@@ -208,7 +208,7 @@ class SlotParticipation:
             if self._stopped.wait_until(clock.now() + RETRY_PAUSE_S):
                 return
 
-    def _admit(self, decorator_changes: SessionChanges, loop: SlotLoop) -> None:
+    def _configure_loop(self, decorator_changes: SessionChanges, loop: SlotLoop) -> None:
         """
         Configure a new loop for running under a timer, and remember it. Cancel it if the timer has stopped.
 
@@ -220,13 +220,13 @@ class SlotParticipation:
             decorator_changes.close()
         loop.latest_start = latest_start(self.pending_run, self.timer_job.catch_up_s)
         loop.has_caller = False
-        loop.on_reply = self._on_answer
+        loop.on_reply = self._on_reply
         loop.on_work = self._on_work
         self.loop = loop
         if self._stopped.is_set():
             loop.cancel()
 
-    def _on_answer(self) -> None:
+    def _on_reply(self) -> None:
         """Handle a read of the slot by the loop: clear `hung_at`, and notify the timer of the first reply."""
         # Each attempt follows a read, and must not inherit the time limit of the previous attempt.
         self.hung_at = math.inf
@@ -244,10 +244,10 @@ class SlotParticipation:
         if self.loop is not None and max_hold_s < math.inf:
             until_next_s = self.pending_run.next_planned_at - clock.wall() - max_hold_s
             delay_s = min(self.loop.next_attempt_delay_s(is_own=True), until_next_s / 2)
-            self.hung_at = clock.now() + max_hold_s + max(_NOTICE_S, delay_s)
+            self.hung_at = clock.now() + max_hold_s + max(_MIN_HUNG_GRACE_S, delay_s)
             self._on_progress(self)
 
-    def _tell_if_blocked(self) -> None:
+    def _warn_if_blocked(self) -> None:
         """Report a slot for which this host has stopped waiting, if the lock is held for another slot."""
         name = self.pending_run.slot.name
         with suppress(ZkCoordError):

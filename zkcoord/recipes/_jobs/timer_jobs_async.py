@@ -33,7 +33,7 @@ RETRY_PAUSE_S = 1.0
 
 #: The minimum time in seconds after ``max_hold`` in which a function can notice the loss of its lock, and
 #: return.
-_NOTICE_S = 1.0
+_MIN_HUNG_GRACE_S = 1.0
 
 
 class BusyWithoutWait(Exception):
@@ -182,7 +182,9 @@ class AsyncSlotParticipation:
                 # Decorators around the job's function may use SQLAlchemy sessions outside the loop.
                 with SessionChanges(timer_job.job.path) as decorator_changes:
                     try:
-                        return await timer_job.run_slot(slot, partial(self._admit, decorator_changes))
+                        return await timer_job.run_slot(
+                            slot, partial(self._configure_loop, decorator_changes)
+                        )
                     finally:
                         if self.loop and self.loop.has_failed:  # unless the decorators have cleaned up
                             await roll_back_async(decorator_changes, timer_job.job.path)
@@ -201,7 +203,7 @@ class AsyncSlotParticipation:
                 if isinstance(error, BusyWithoutWait) or (
                     has_only_waited and isinstance(error, AcquireTimeoutError)
                 ):
-                    return await self._tell_if_blocked()
+                    return await self._warn_if_blocked()
                 is_in_time = clock.wall() < latest_start(self.pending_run, timer_job.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
                     timer_job.log_error(
@@ -213,7 +215,7 @@ class AsyncSlotParticipation:
             if await self._stopped.wait_until(clock.now() + RETRY_PAUSE_S):
                 return
 
-    def _admit(self, decorator_changes: SessionChanges, loop: AsyncSlotLoop) -> None:
+    def _configure_loop(self, decorator_changes: SessionChanges, loop: AsyncSlotLoop) -> None:
         """
         Configure a new loop for running under a timer, and remember it. Cancel it if the timer has stopped.
 
@@ -225,13 +227,13 @@ class AsyncSlotParticipation:
             decorator_changes.close()
         loop.latest_start = latest_start(self.pending_run, self.timer_job.catch_up_s)
         loop.has_caller = False
-        loop.on_reply = self._on_answer
+        loop.on_reply = self._on_reply
         loop.on_work = self._on_work
         self.loop = loop
         if self._stopped.is_set():
             loop.cancel()
 
-    def _on_answer(self) -> None:
+    def _on_reply(self) -> None:
         """Handle a read of the slot by the loop: clear `hung_at`, and notify the timer of the first reply."""
         # Each attempt follows a read, and must not inherit the time limit of the previous attempt.
         self.hung_at = math.inf
@@ -249,10 +251,10 @@ class AsyncSlotParticipation:
         if self.loop is not None and max_hold_s < math.inf:
             until_next_s = self.pending_run.next_planned_at - clock.wall() - max_hold_s
             delay_s = min(self.loop.next_attempt_delay_s(is_own=True), until_next_s / 2)
-            self.hung_at = clock.now() + max_hold_s + max(_NOTICE_S, delay_s)
+            self.hung_at = clock.now() + max_hold_s + max(_MIN_HUNG_GRACE_S, delay_s)
             self._on_progress(self)
 
-    async def _tell_if_blocked(self) -> None:
+    async def _warn_if_blocked(self) -> None:
         """Report a slot for which this host has stopped waiting, if the lock is held for another slot."""
         name = self.pending_run.slot.name
         with suppress(ZkCoordError):

@@ -43,7 +43,7 @@ from zkcoord.recipes._jobs.timetable import MAX_EARLY_START_S, Timetable, parse_
 from zkcoord.recipes._jobs.zones import is_mounted_as, is_same_zone, offset_at
 
 #: Time zones differ by at most this many seconds. A plan that is further ahead comes from a wrong clock.
-_ZONES_S = 26 * 3_600.0
+_MAX_ZONE_DIFFERENCE_S = 26 * 3_600.0
 
 
 def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
@@ -58,7 +58,7 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
         plan is None
         or plan.slot not in begun_slot_names
         or slot.name in begun_slot_names
-        or plan.due > slot.asked + _ZONES_S
+        or plan.due > slot.asked + _MAX_ZONE_DIFFERENCE_S
     ):
         return None  # case 1, or a plan from a wrong clock
     if (other_reading := _other_reading(slot, history)) is None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from zkcoord import ZkCoordError
 from zkcoord._runtime import clock
-from zkcoord.recipes._partitioner.election_async import _LOOK_S
+from zkcoord.recipes._partitioner.election_async import _READ_LEADER_TIMEOUT_S
 from zkcoord.recipes._partitioner.election_async import AsyncShardElection as AsyncShardElection
 from zkcoord.recipes._partitioner.election_async import OfferingMember as OfferingMember
 from zkcoord.recipes._partitioner.offers import LONG_PAUSE_S, OFFER_DURATION_S
@@ -104,9 +104,9 @@ class ShardElection(LeaderElection):
         super()._pause(seconds, has_failed)
         if not self._store.driver.has_znodes:
             with suppress(ZkCoordError):  # the next attempt to join the election reports it
-                self._stand_back()
+                self._wait_while_helper_leads()
 
-    def _stand_back(self) -> None:
+    def _wait_while_helper_leads(self) -> None:
         """
         Stay out of the election while the shard is offered and the helper's current term lasts.
 
@@ -116,7 +116,7 @@ class ShardElection(LeaderElection):
         """
         token = None
         while self.is_offered and not self._stopped.is_set():
-            holder = self._store.holder(Deadline(_LOOK_S))
+            holder = self._store.holder(Deadline(_READ_LEADER_TIMEOUT_S))
             if holder is None or token not in (None, holder.token):
                 return
             token = holder.token

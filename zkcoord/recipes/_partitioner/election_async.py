@@ -22,7 +22,7 @@ from zkcoord.recipes.leader_election_async import ERROR_PAUSE_S, AsyncLeaderElec
 from zkcoord.znodes import Deadline
 
 #: The timeout in seconds for reading who leads the shard. `stop` does not interrupt that request.
-_LOOK_S = 1.0
+_READ_LEADER_TIMEOUT_S = 1.0
 
 
 class OfferingMember(Protocol):
@@ -115,9 +115,9 @@ class AsyncShardElection(AsyncLeaderElection):
         await super()._pause(seconds, has_failed)
         if not self._store.driver.has_znodes:
             with suppress(ZkCoordError):  # the next attempt to join the election reports it
-                await self._stand_back()
+                await self._wait_while_helper_leads()
 
-    async def _stand_back(self) -> None:
+    async def _wait_while_helper_leads(self) -> None:
         """
         Stay out of the election while the shard is offered and the helper's current term lasts.
 
@@ -127,7 +127,7 @@ class AsyncShardElection(AsyncLeaderElection):
         """
         token = None
         while self.is_offered and not self._stopped.is_set():
-            holder = await self._store.holder(Deadline(_LOOK_S))
+            holder = await self._store.holder(Deadline(_READ_LEADER_TIMEOUT_S))
             if holder is None or token not in (None, holder.token):
                 return
             token = holder.token

@@ -36,8 +36,8 @@ class Call:
     Attributes:
         until: the caller's event that cancels the wait, if it has given one.
         outcome: the start that is booked for the call, or the error that ends it; None while it waits for either.
-        heard_at: when the store last completed a round for this call, or when the call began to wait.
-        obstacle: what has blocked the call in that round, although there may be room; empty if nothing has.
+        last_reply_at: when the store last completed a round for this call, or when the call began to wait.
+        blocked_reason: what has blocked the call in that round, although there may be room; empty if nothing has.
         outage: the error of a later round, to which the store has not replied.
     """
 
@@ -49,8 +49,8 @@ class Call:
         self.until = until
         self.wakeup = Flag()
         self.outcome: Booking | Exception | None = None
-        self.heard_at = clock.now()
-        self.obstacle = ""
+        self.last_reply_at = clock.now()
+        self.blocked_reason = ""
         self.outage: Exception | None = None
 
     def wake(self) -> None:

@@ -18,7 +18,7 @@ from zkcoord._stores.zookeeper.znodes.waits import wait_out
 from zkcoord.recipes._rate_limit.events import log_pause
 from zkcoord.recipes._rate_limit.pauses_async import _PROCESS_TAG, _STEP_MS
 from zkcoord.recipes._rate_limit.pauses_async import write_pause_async as write_pause_async
-from zkcoord.recipes._reservation.places import encode_place, new_start, starter_of
+from zkcoord.recipes._reservation.places import encode_place, new_start_holder, process_of_start_holder
 
 
 def write_pause(store: ReservationStore, path: str, length_s: float, deadline: Deadline) -> None:
@@ -32,7 +32,9 @@ def write_pause(store: ReservationStore, path: str, length_s: float, deadline: D
     end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS
     ttl_ms = max(1, ceil(end_ms - now_ms))  # 0 would be for ever
     record_path = f"{path}{PAUSE_PREFIX}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
-    data = encode_place(record_path, ttl_ms, starter_of(new_start()) or "", token=0, places=0)
+    data = encode_place(
+        record_path, ttl_ms, process_of_start_holder(new_start_holder()) or "", token=0, places=0
+    )
     tries = 0
     while True:
         try:

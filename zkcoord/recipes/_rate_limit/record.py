@@ -34,7 +34,7 @@ from zkcoord._lock.records import StoredRecord
 from zkcoord._lock.reservation_records import PLACE_PREFIX, RecordsSnapshot, is_expired
 from zkcoord._stores.zookeeper.znodes.values import Record
 from zkcoord.errors import shell_command
-from zkcoord.recipes._reservation.places import PlaceRecord, encode_place, new_start, unexpired_places
+from zkcoord.recipes._reservation.places import PlaceRecord, encode_place, new_start_holder, unexpired_places
 
 #: How the name of the rate record begins.
 RATE_RECORD = f"{PLACE_PREFIX}rate-"
@@ -173,7 +173,7 @@ class Snapshot:
         return encode_place(
             self.path,
             ttl_ms,
-            new_start(),
+            new_start_holder(),
             token=1,
             places=1,
             read_ms=self.now_ms,
@@ -191,7 +191,7 @@ class Snapshot:
         except QueueConflictError, KeyError, TypeError, ValueError:
             if outer_form.is_newer(stored.data):
                 raise
-            raise _damaged(self.path) from None
+            raise _damaged_error(self.path) from None
 
     def _decode_fields(self, fields: dict[str, Any], written_ms: int) -> None:
         """
@@ -199,28 +199,28 @@ class Snapshot:
 
         A bad field raises `KeyError`, `TypeError` or `ValueError`.
         """
-        ttl_ms = _integer(fields["ttl_ms"], 1, _MAX_MS)
-        read_ms = _integer(fields["read_ms"], 0, _MAX_MS)
-        _integer(fields["places"], 1, 1)
+        ttl_ms = _check_integer(fields["ttl_ms"], 1, _MAX_MS)
+        read_ms = _check_integer(fields["read_ms"], 0, _MAX_MS)
+        _check_integer(fields["places"], 1, 1)
 
         rows = []
         for field, base_ms in (("old", read_ms), ("new", written_ms)):
-            for name, per_ms, starts in _list(fields[field]):
-                _name(name)
-                _integer(per_ms, 1, _MAX_MS)
+            for name, per_ms, starts in _check_list(fields[field]):
+                _check_name(name)
+                _check_integer(per_ms, 1, _MAX_MS)
                 earliest_ms = 0 if field == "new" else 1 - per_ms
-                for at_ms, weight in _list(starts):
-                    _integer(at_ms, earliest_ms, ttl_ms - per_ms)  # the record outlives its starts
-                    _integer(weight, 1, 2**63)
+                for at_ms, weight in _check_list(starts):
+                    _check_integer(at_ms, earliest_ms, ttl_ms - per_ms)  # the record outlives its starts
+                    _check_integer(weight, 1, 2**63)
                     rows.append(Row(name, per_ms, base_ms + at_ms - self.now_ms, weight))
         self.rows = _merge_rows(rows, self.now_ms)
 
-        for numbers in _list(fields["windows"]):
-            window = _decode_window(*_list(numbers))
+        for numbers in _check_list(fields["windows"]):
+            window = _decode_window(*_check_list(numbers))
             self.windows[window.name] = window
 
-        for values in _list(fields["claims"]):
-            claim = _decode_claim(*_list(values))
+        for values in _check_list(fields["claims"]):
+            claim = _decode_claim(*_check_list(values))
             # A later expiry is from before the server's clock stepped back.
             if self.now_ms < claim.expires_ms <= self.now_ms + CLAIM_MS:
                 self.claims.append(claim)
@@ -258,37 +258,44 @@ def _encode_claim(claim: Claim) -> object:
 
 def _decode_claim(owner: object, since_ms: object, expires_ms: object, stored_needs: object) -> Claim:
     needs = []
-    for name, count, per_ms, weight in _list(stored_needs):
+    for name, count, per_ms, weight in _check_list(stored_needs):
         window = _decode_window(name, count, per_ms)
-        needs.append(Need(window, _integer(weight, 1, window.allowed)))
-    return Claim(_name(owner), _integer(since_ms, 0, _MAX_MS), _integer(expires_ms, 0, _MAX_MS), tuple(needs))
+        needs.append(Need(window, _check_integer(weight, 1, window.allowed)))
+    return Claim(
+        _check_name(owner),
+        _check_integer(since_ms, 0, _MAX_MS),
+        _check_integer(expires_ms, 0, _MAX_MS),
+        tuple(needs),
+    )
 
 
 def _decode_window(name: object, count: object, per_ms: object) -> WindowRule:
-    return WindowRule(_name(name), _integer(count, 1, MAX_COUNT), _integer(per_ms, 1, _MAX_MS))
+    return WindowRule(
+        _check_name(name), _check_integer(count, 1, MAX_COUNT), _check_integer(per_ms, 1, _MAX_MS)
+    )
 
 
-def _integer(value: object, lowest: int, highest: int) -> int:
+def _check_integer(value: object, lowest: int, highest: int) -> int:
     """Return `value` if it is an integer within the bounds; otherwise raise `ValueError`."""
     if type(value) is not int or not lowest <= value <= highest:
         raise ValueError(value)
     return value
 
 
-def _name(value: object) -> str:
+def _check_name(value: object) -> str:
     """Return `value` if it is a valid name of a window or a claim's owner; otherwise raise `ValueError`."""
     if not isinstance(value, str) or not WINDOW_NAME.fullmatch(value):
         raise ValueError(value)
     return value
 
 
-def _list(value: object) -> list[Any]:
+def _check_list(value: object) -> list[Any]:
     if not isinstance(value, list):
         raise TypeError(value)
     return value
 
 
-def _damaged(record_path: str) -> QueueConflictError:
+def _damaged_error(record_path: str) -> QueueConflictError:
     """Return the error for a damaged rate record, with the command that deletes the record."""
     path, _, name = record_path.rpartition("/")
     command = shell_command(["zkcoord", "unreserve", path, name])

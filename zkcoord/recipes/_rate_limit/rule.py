@@ -148,7 +148,7 @@ class Plan:
         if start_ms > latest_ms:
             return None
         if start_ms > 0:
-            start_ms = max(start_ms, min(self._apart_ms(fullest), latest_ms, _AHEAD_MS))
+            start_ms = max(start_ms, min(self._spaced_start_ms(fullest), latest_ms, _AHEAD_MS))
         self.longest_wait_ms = max(self.longest_wait_ms, start_ms)
 
         # A window that is shorter than a booking may have room soon although the claims ahead need all of it.
@@ -159,7 +159,7 @@ class Plan:
             return self._add_start(needs, start_ms)
         if latest_ms > 0:
             self.queued_windows.add(windows)
-            self._queue(needs, fullest, start_ms)
+            self._queue_call(needs, fullest, start_ms)
         return None
 
     def refusal(self, needs: Needs) -> Refusal:
@@ -202,7 +202,7 @@ class Plan:
         window, weight = need
         return self._starts[window.name].room_ms(window, self._weights_ahead[window] + weight)
 
-    def _apart_ms(self, need: Need) -> float:
+    def _spaced_start_ms(self, need: Need) -> float:
         """Return the earliest time that is far enough from the last start in a window."""
         window, weight = need
         even_pace_ms = window.per_ms * weight / window.allowed
@@ -235,7 +235,7 @@ class Plan:
         self._last_booked_ms = start_ms
         return ceil(start_ms)
 
-    def _queue(self, needs: Needs, fullest: Need, start_ms: float) -> None:
+    def _queue_call(self, needs: Needs, fullest: Need, start_ms: float) -> None:
         """
         Keep room for a call that must wait, and decide when to plan it again.
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from zkcoord import QueueConflictError
 from zkcoord._lock.reservation_records import RecordsSnapshot, is_expired
 from zkcoord.recipes._rate_limit.record import MAIN, Snapshot, WindowRule, is_rate_record
-from zkcoord.recipes._reservation.places import PlaceRecord, place_of, starter_of
+from zkcoord.recipes._reservation.places import PlaceRecord, place_of, process_of_start_holder
 
 
 class WindowUsage(NamedTuple):
@@ -46,7 +46,7 @@ def is_rate_limit(records_snapshot: RecordsSnapshot) -> bool:
             holder = place_of(path, stored, records_snapshot.now_ms).holder
         except QueueConflictError:
             continue
-        if starter_of(holder):
+        if process_of_start_holder(holder):
             return True
     return False
 

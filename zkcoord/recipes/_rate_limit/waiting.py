@@ -68,14 +68,14 @@ class Waiter:
         except BaseException:
             if writer := self._writer and self._writer.running():
                 if isinstance(call.outcome, Booking):
-                    writer.hand_on(call.outcome)
+                    writer.reassign_booking(call.outcome)
                 writer.stop_if_idle()
             raise
 
     def _wait_for_booking(self) -> Booking:
         """Join the writer, and return the call's booking or raise its error. If the writer ends, join a new one."""
         call = self._call
-        call.heard_at = clock.now()
+        call.last_reply_at = clock.now()
         while call.outcome is None:
             self._check_until()
             self._writer = Writer(self._store, self._path).join(call)
@@ -96,7 +96,7 @@ class Waiter:
             if self._wait_for_writer(writer, call.deadline_at):
                 return
             writer.wake()  # only a new round can distinguish a full window from an outage
-            give_up_at = call.heard_at + writer.answer_s + _ERROR_GRACE_S
+            give_up_at = call.last_reply_at + writer.reply_timeout_s + _ERROR_GRACE_S
             if call.outage is None:
                 give_up_at = max(give_up_at, clock.now() + _MIN_LAST_ROUND_S)
             if self._wait_for_writer(writer, give_up_at):
@@ -106,7 +106,7 @@ class Waiter:
             if was_queued:
                 writer.wake()  # the next call may have room
         if was_queued:
-            raise self._unanswered_error()
+            raise self._no_outcome_error()
         self._wait_for_writer(writer, inf)  # it has removed the call, and is about to give the outcome
 
     def _wait_for_writer(self, writer: Writer, deadline_at: float) -> bool:
@@ -148,11 +148,11 @@ class Waiter:
         if self._call.until is not None and self._call.until.is_set():
             raise AcquireCancelledError(self._path, "cancelled", "its until= is set")
 
-    def _unanswered_error(self) -> Exception:
+    def _no_outcome_error(self) -> Exception:
         """Return the error of a call that the writer has neither booked nor refused in time."""
         call = self._call
         if call.outage is not None:
             return _own_copy(call.outage)
-        if call.obstacle and clock.now() - call.heard_at <= MAX_SLEEP_S + _ERROR_GRACE_S:
-            return RateLimitError(self._path, call.timeout_s, 0.0, call.obstacle)
+        if call.blocked_reason and clock.now() - call.last_reply_at <= MAX_SLEEP_S + _ERROR_GRACE_S:
+            return RateLimitError(self._path, call.timeout_s, 0.0, call.blocked_reason)
         return ConnectionLostError("the server did not answer in time", True, note=self._path)

@@ -28,11 +28,11 @@ from zkcoord.recipes._rate_limit.record import QUIET_REQUEST, RATE_RECORD, Snaps
 from zkcoord.recipes._rate_limit.rule import MAX_READ_GAP_MS, Plan
 from zkcoord.recipes._rate_limit.shared_worker_async import AsyncSharedWorker
 from zkcoord.recipes._reservation.acquire_async import sweep_sometimes_async
-from zkcoord.recipes._reservation.places import encode_place, new_queue_owner, new_start
+from zkcoord.recipes._reservation.places import encode_place, new_queue_owner, new_start_holder
 from zkcoord.recipes.errors import RateLimitError
 
 #: The store has at least this many seconds to reply, even if a call's timeout is shorter.
-_MIN_ANSWER_S = 3.0
+_MIN_REPLY_TIMEOUT_S = 3.0
 
 #: After failed rounds, the store has up to this many times as long.
 _MAX_TIMEOUT_FACTOR = 4
@@ -54,7 +54,7 @@ _QUEUE_LOCK_STEP_S = 0.25
 
 #: An outage is logged when this many rounds in a row have failed. A non-blocking acquire has ended by then, with an
 #: error of its own.
-_LOGGED_OUTAGE = 2
+_FAILED_ROUNDS_TO_LOG = 2
 
 #: A round deletes at most this many expired records of its path.
 _MAX_DELETES = 4
@@ -62,7 +62,7 @@ _MAX_DELETES = 4
 #: Distinguishes this process from one with the same id on another host.
 _PROCESS_TAG = os.urandom(6).hex()
 
-_CONTENDED = "too many other processes write its record"
+_CONTENDED_TEXT = "too many other processes write its record"
 
 
 class AsyncWriter(AsyncSharedWorker):
@@ -70,12 +70,12 @@ class AsyncWriter(AsyncSharedWorker):
     Gives each call a booking or an error. It refuses a call in the first round that ends after the call's timeout.
 
     Attributes:
-        answer_s: the seconds that the store may take to reply to a request.
+        reply_timeout_s: the seconds that the store may take to reply to a request.
     """
 
     def __init__(self, store: AsyncReservationStore, path: str) -> None:
         super().__init__((store.destination, path), f"zkcoord-rate {path}")
-        self.answer_s = max(_MIN_ANSWER_S, store.request_timeout_s)
+        self.reply_timeout_s = max(_MIN_REPLY_TIMEOUT_S, store.request_timeout_s)
         self._store = store
         self._path = path
         # The name in this writer's claim. The next writer has the same name, and so replaces the claim.
@@ -84,7 +84,7 @@ class AsyncWriter(AsyncSharedWorker):
         self._waiting_since_ms: int | None = None
         # From the last plan: the windows for which a call waits. New calls with the same windows queue behind it.
         self._queued_windows: set[tuple[WindowRule, ...]] = set()
-        self._outages = 0  # rounds in a row to which the store has not replied
+        self._failed_rounds = 0  # rounds in a row to which the store has not replied
         self._lost_races = 0  # rounds in a row in which another process came first
         self._request_quiet_at = inf  # a race that is lost after this time leads to a quiet request
 
@@ -93,7 +93,7 @@ class AsyncWriter(AsyncSharedWorker):
         if call.windows not in self._queued_windows:
             self.wake()
 
-    def hand_on(self, booking: Booking) -> None:
+    def reassign_booking(self, booking: Booking) -> None:
         """
         Give a booking whose call has ended to the first call that can use it.
 
@@ -121,7 +121,7 @@ class AsyncWriter(AsyncSharedWorker):
             return
         try:
             await self._run_round(calls)
-            self._outages = 0
+            self._failed_rounds = 0
         except Exception as error:
             signals.forward_to_main_greenlet(error)
             await self._on_error(calls, error)
@@ -142,7 +142,7 @@ class AsyncWriter(AsyncSharedWorker):
             return
         quiet_request = snapshot.quiet_request
         if quiet_request is not None and self._owner not in quiet_request.path:
-            self._mark_heard(calls, _CONTENDED)
+            self._record_reply(calls, _CONTENDED_TEXT)
             self._request_quiet_at = inf  # if all writers are slow, they must not all request quiet
             await _sleep_async(read_at + min(quiet_request.remaining or 0.0, MAX_SLEEP_S))
             return
@@ -162,7 +162,7 @@ class AsyncWriter(AsyncSharedWorker):
         data = plan.data()
         sent_at = clock.now()
         if data and not await self._store.put(snapshot.path, snapshot.stored, data, self._request_deadline()):
-            self._mark_heard(calls, _CONTENDED)
+            self._record_reply(calls, _CONTENDED_TEXT)
             await self._on_lost_race(began_at)
             return
         replied_at = clock.now()
@@ -170,7 +170,7 @@ class AsyncWriter(AsyncSharedWorker):
         self._request_quiet_at = inf
         self._waiting_since_ms = plan.waiting_since_ms
         self._queued_windows = plan.queued_windows
-        self._mark_heard(calls, "")
+        self._record_reply(calls, "")
 
         # Stored starts count from the write, so estimate its time. A write that takes as long as the read is not
         # late.
@@ -181,7 +181,7 @@ class AsyncWriter(AsyncSharedWorker):
             delay_s = (start_ms - moved_ms) / 1000
             booking = Booking(call.needs, replied_at + delay_s, expected_at + delay_s)
             if not self._finish(call, booking):
-                self.hand_on(booking)
+                self.reassign_booking(booking)
         for call in calls:
             if call.deadline_at <= planned_at and call in self._calls:
                 self._finish(call, self._refusal(call, plan, read_at))
@@ -211,17 +211,17 @@ class AsyncWriter(AsyncSharedWorker):
         """
         Return the deadline for a request. It allows more time after each failure, since the store may only be slow.
         """
-        return Deadline(self.answer_s * min(1 + self._outages, _MAX_TIMEOUT_FACTOR))
+        return Deadline(self.reply_timeout_s * min(1 + self._failed_rounds, _MAX_TIMEOUT_FACTOR))
 
-    def _mark_heard(self, calls: list[Call], blocked_reason: str) -> None:
+    def _record_reply(self, calls: list[Call], blocked_reason: str) -> None:
         """
         Record in each call that the store has replied. `blocked_reason` says why the round booked nothing, or is
         "".
         """
         replied_at = clock.now()
         for call in calls:
-            call.heard_at = replied_at
-            call.obstacle = blocked_reason
+            call.last_reply_at = replied_at
+            call.blocked_reason = blocked_reason
             call.outage = None
 
     def _refusal(self, call: Call, plan: Plan, read_at: float) -> RateLimitError:
@@ -246,11 +246,11 @@ class AsyncWriter(AsyncSharedWorker):
             return
         for call in list(self._calls):
             call.outage = error
-        self._outages += 1
-        if self._outages == _LOGGED_OUTAGE and self._calls:
+        self._failed_rounds += 1
+        if self._failed_rounds == _FAILED_ROUNDS_TO_LOG and self._calls:
             log_outage(self._path, error)
         if self._calls:
-            await backoff_async(self._outages)
+            await backoff_async(self._failed_rounds)
 
     async def _on_lost_race(self, began_at: float) -> None:
         """
@@ -267,7 +267,7 @@ class AsyncWriter(AsyncSharedWorker):
         # Long enough for the reply to this write, and for one round.
         quiet_s = min(1.5 * (clock.now() - began_at), MAX_SLEEP_S)
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
-        data = encode_place(path, ceil(quiet_s * 1000) + 1, new_start(), token=2, places=1)
+        data = encode_place(path, ceil(quiet_s * 1000) + 1, new_start_holder(), token=2, places=1)
         await self._store.put(path, None, data, self._request_deadline())
         log_contention(self._path, self._lost_races)
 
@@ -299,13 +299,13 @@ class AsyncWriter(AsyncSharedWorker):
                     data = snapshot.encode([], [], calls[0].windows)
                     await self._store.add(grant, path, data, self._request_deadline())
         except AcquireTimeoutError, GrantLostError:
-            self._mark_heard(
+            self._record_reply(
                 calls, "another caller that creates the rate limit's record is slow, or has died"
             )
             self._lost_races += 1
             await backoff_async(self._lost_races)
         else:
-            self._mark_heard(calls, "")
+            self._record_reply(calls, "")
 
 
 async def _sleep_async(wake_at: float) -> None:

@@ -44,18 +44,18 @@ from zkcoord.recipes._reservation.places import (
 
 #: Seconds for which a non-blocking acquire that sees a free place waits for the queue lock. A caller that has died
 #: in the queue blocks it until its session or lease expires.
-_TRY_S = 30.0
+_NON_BLOCKING_GRACE_S = 30.0
 #: Any other acquire waits until its timeout, but at least this many seconds: enough for the first waiter's next
 #: poll.
-_LEAST_S = 2.0
+_MIN_QUEUE_WAIT_S = 2.0
 
 #: After its timeout, a caller waits this many seconds for the queue lock before it counts the places again. Its
 #: later waits have this long for each caller ahead: short ones would all end before it reaches the head of the
 #: queue.
-_TURN_S = 0.25
+_QUEUE_WAIT_STEP_S = 0.25
 
 #: Seconds after which the holder of the queue lock reads the records again, since a renewal can shorten a place.
-_AGAIN_S = 5.0
+_REREAD_S = 5.0
 
 #: Its polls in between skip this many of the backoff's first and shortest pauses.
 _SKIPPED_BACKOFFS = 4
@@ -63,7 +63,7 @@ _SKIPPED_BACKOFFS = 4
 #: One call in this many does a *sweep*: it deletes expired places of other paths.
 _SWEEP_EVERY = 32
 #: The most places that a sweep deletes. That is twice as many as the calls between two sweeps can add.
-_MOST_SWEPT = 64
+_MAX_SWEEP_DELETES = 64
 
 #: The seconds for a sweep, unless its caller's timeout is shorter. It starts requests only in the first half.
 _SWEEP_S = 1.0
@@ -101,18 +101,20 @@ class AsyncPlaceAcquisition:
     ) -> None:
         self._store = store
         self._path = path
-        self._places = places
+        self._max_places = places
         self._holder = holder
         self._ttl_ms = ttl_ms
-        self._wait = deadline
+        self._deadline = deadline
         self._before_write = before_write
-        self._given_back = deferred_releases
+        self._deferred_releases = deferred_releases
         # Until when the call keeps trying for a place that is free, even past its timeout.
-        self._patience = deadline.at_least(_TRY_S if deadline.limit_s == 0 else _LEAST_S)
+        self._grace_deadline = deadline.at_least(
+            _NON_BLOCKING_GRACE_S if deadline.limit_s == 0 else _MIN_QUEUE_WAIT_S
+        )
         # The grant of the name lock, once this call has acquired it.
-        self._name: AsyncGrant | None = None
+        self._name_grant: AsyncGrant | None = None
         # How many callers were ahead when this call last left the queue.
-        self._ahead = 0
+        self._callers_ahead = 0
 
     async def run(self) -> int | list[PlaceRecord]:
         """
@@ -123,19 +125,19 @@ class AsyncPlaceAcquisition:
             ConnectionLostError: the store did not reply in time.
         """
         try:
-            return await self._through_outages()
+            return await self._acquire_with_retries()
         finally:
-            if self._name is not None:
-                await self._name.release()
+            if self._name_grant is not None:
+                await self._name_grant.release()
 
-    async def _through_outages(self) -> int | list[PlaceRecord]:
+    async def _acquire_with_retries(self) -> int | list[PlaceRecord]:
         """Acquire the place, and start over after a lost connection or a lost queue lock, while there is time."""
-        retry_deadline = self._limit()
+        retry_deadline = self._request_deadline()
         tries = 0
-        await sweep_sometimes_async(self._store, self._wait.limit_s)
+        await sweep_sometimes_async(self._store, self._deadline.limit_s)
         while True:  # each attempt finds the place if an earlier one has written it
             try:
-                return await self._after_timeout(await self._until_timeout())
+                return await self._continue_while_free(await self._acquire_until_timeout())
             except (ConnectionLostError, GrantLostError) as error:
                 if isinstance(error, ConfigError) or self._store.is_closed:
                     raise
@@ -145,32 +147,32 @@ class AsyncPlaceAcquisition:
                 tries += 1
                 await wait_out_async(outage, tries, timeout=retry_deadline)
 
-    def _limit(self) -> Deadline:
+    def _request_deadline(self) -> Deadline:
         """Return the deadline for a request: the caller's, or the store's request timeout if that ends later."""
-        return self._wait.at_least(self._store.request_timeout_s)
+        return self._deadline.at_least(self._store.request_timeout_s)
 
-    async def _until_timeout(self) -> int | list[PlaceRecord]:
+    async def _acquire_until_timeout(self) -> int | list[PlaceRecord]:
         """
         Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses.
         """
         # Do not wait at first, since a renewal must not queue.
         result = await self._queue_for_place(0)
         tries = 0
-        while isinstance(result, list) and not self._wait.is_over:
-            has_name_lock = await self._take_name(self._wait.remaining())
+        while isinstance(result, list) and not self._deadline.is_over:
+            has_name_lock = await self._acquire_name_lock(self._deadline.remaining())
             # A call of this name that has found the queue empty holds the queue lock without the name lock. Check
             # for such a call first, and only then for the place that it may have added.
-            if has_name_lock and await self._store.queue_head_id(self._holder, self._limit()):
+            if has_name_lock and await self._store.queue_head_id(self._holder, self._request_deadline()):
                 tries += 1
-                await backoff_async(tries, timeout=self._wait)
+                await backoff_async(tries, timeout=self._deadline)
                 result = await self._queue_for_place(0)
             else:
                 result = await self._renew_or_add(None)
                 if isinstance(result, list) and has_name_lock:
-                    result = await self._queue_for_place(self._wait.remaining())
+                    result = await self._queue_for_place(self._deadline.remaining())
         return result
 
-    async def _after_timeout(self, result: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
+    async def _continue_while_free(self, result: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
         """
         Continue past the timeout while `result` shows a free place, so that a free place is never reported as
         taken.
@@ -180,33 +182,33 @@ class AsyncPlaceAcquisition:
         Raises:
             AcquireTimeoutError: a place stays free, but the queue lock does not become available.
         """
-        is_non_blocking = self._wait.limit_s == 0
-        queue_wait_s = _TURN_S
+        is_non_blocking = self._deadline.limit_s == 0
+        queue_wait_s = _QUEUE_WAIT_STEP_S
         newest_token = 0
-        while isinstance(result, list) and has_free_place(result, self._places):
-            has_waited = not is_non_blocking or queue_wait_s > _TURN_S
+        while isinstance(result, list) and has_free_place(result, self._max_places):
+            has_waited = not is_non_blocking or queue_wait_s > _QUEUE_WAIT_STEP_S
             # A new place shows that the queue moves, so nobody blocks it.
             if is_non_blocking and result and result[-1].token > newest_token:
                 newest_token = result[-1].token
-                self._patience = self._patience.at_least(_TRY_S)
+                self._grace_deadline = self._grace_deadline.at_least(_NON_BLOCKING_GRACE_S)
             elif has_waited and not has_free_place(
-                result, places_requested_by(await self._store.holder(self._limit()))
+                result, places_requested_by(await self._store.holder(self._request_deadline()))
             ):
                 break  # the holder of the queue lock allows fewer places, and is right to wait
-            if self._patience.is_over:
+            if self._grace_deadline.is_over:
                 detail = (
                     "a place is free, but a caller ahead in the queue has not acquired it; it may have died"
                 )
-                raise AcquireTimeoutError(self._path, self._patience.limit_s or 0.0, detail=detail)
+                raise AcquireTimeoutError(self._path, self._grace_deadline.limit_s or 0.0, detail=detail)
             try:
-                result = await self._queue_for_place(min(queue_wait_s, self._patience.positive()))
+                result = await self._queue_for_place(min(queue_wait_s, self._grace_deadline.positive()))
             except ConnectionLostError:
                 # A shorter wait may end before a slow server replies, so its error is no sign of an outage.
                 if queue_wait_s >= self._store.request_timeout_s:
                     raise
                 # The attempt may have added the place, and lost the reply.
                 result = await self._renew_or_add(None)
-            queue_wait_s = max(2 * queue_wait_s, _TURN_S * self._ahead)
+            queue_wait_s = max(2 * queue_wait_s, _QUEUE_WAIT_STEP_S * self._callers_ahead)
         return result
 
     async def _queue_for_place(self, timeout: float | None) -> int | list[PlaceRecord]:
@@ -215,33 +217,33 @@ class AsyncPlaceAcquisition:
 
         Without the lock, only renew the name's place if it has one. Return the token, or the places and pauses.
         """
-        options = {"timeout": timeout, "owner": new_queue_owner(self._places), "label": self._holder}
+        options = {"timeout": timeout, "owner": new_queue_owner(self._max_places), "label": self._holder}
         try:
-            async with self._store.lock(answer_by=self._limit(), **options) as grant:
-                return await self._as_first(grant)
+            async with self._store.lock(answer_by=self._request_deadline(), **options) as grant:
+                return await self._wait_at_head(grant)
         except AcquireTimeoutError as error:
-            self._ahead = error.position
+            self._callers_ahead = error.position
         except GrantLostError as error:
             if error.reason != "deleted":  # a release of this name's place does that, and is no outage
                 raise
         return await self._renew_or_add(None)
 
-    async def _take_name(self, timeout: float | None) -> bool:
+    async def _acquire_name_lock(self, timeout: float | None) -> bool:
         """
         Acquire the name lock within `timeout`, unless this call has it. Return whether it has the lock now.
 
         `run` releases it. It is not held in a ``with`` block, since its loss must not end the wait.
         """
-        if self._name is None:
+        if self._name_grant is None:
             path = name_lock_path(self._path, self._holder)
-            options = {"owner": new_queue_owner(self._places), "label": self._holder}
+            options = {"owner": new_queue_owner(self._max_places), "label": self._holder}
             with suppress(AcquireTimeoutError), without_telemetry(path):
-                lock = self._store.for_lock(path).lock(answer_by=self._limit(), **options)
-                self._name = await lock.acquire(timeout=timeout)
-                disable_transaction_keeping(self._name)
-        return self._name is not None
+                lock = self._store.for_lock(path).lock(answer_by=self._request_deadline(), **options)
+                self._name_grant = await lock.acquire(timeout=timeout)
+                disable_transaction_keeping(self._name_grant)
+        return self._name_grant is not None
 
-    async def _as_first(self, grant: AsyncGrant) -> int | list[PlaceRecord]:
+    async def _wait_at_head(self, grant: AsyncGrant) -> int | list[PlaceRecord]:
         """
         As the holder of the queue lock, poll until a place is free, and add it. `grant` is that lock's.
 
@@ -249,12 +251,12 @@ class AsyncPlaceAcquisition:
         """
         while True:
             result = await self._renew_or_add(grant)
-            if not isinstance(result, list) or self._wait.is_over:
+            if not isinstance(result, list) or self._deadline.is_over:
                 break
-            if not await self._take_name(0):
+            if not await self._acquire_name_lock(0):
                 break  # another call waits for this name
-            reread_deadline = self._wait.within(
-                min(_AGAIN_S, *(place.remaining or _AGAIN_S for place in result))
+            reread_deadline = self._deadline.within(
+                min(_REREAD_S, *(place.remaining or _REREAD_S for place in result))
             )
             tries = _SKIPPED_BACKOFFS
             known_paths = {place.path for place in result}
@@ -263,7 +265,7 @@ class AsyncPlaceAcquisition:
                 tries += 1
                 await backoff_async(tries, timeout=reread_deadline)
                 grant.check()
-                names = await self._store.children(self._path, self._limit())
+                names = await self._store.children(self._path, self._request_deadline())
                 child_paths = (f"{self._path}/{name}" for name in names)
                 if known_paths != set(filter(is_reservation_record, child_paths)):
                     break
@@ -278,38 +280,41 @@ class AsyncPlaceAcquisition:
         """
         store = self._store
         while True:
-            snapshot = await store.read_records("take", self._limit())
+            snapshot = await store.read_records("take", self._request_deadline())
             # An expired place counts until it is deleted, since its renewal may be in progress.
             removals = [
-                await store.remove(path, stored, self._limit()) for path, stored in snapshot.expired().items()
+                await store.remove(path, stored, self._request_deadline())
+                for path, stored in snapshot.expired().items()
             ]
             if None in removals:  # a record has changed meanwhile
                 continue
             places = unexpired_places(snapshot)
             own_place = place_held_by(places, self._holder)
-            is_full = not has_free_place(places, self._places)
+            is_full = not has_free_place(places, self._max_places)
             if own_place is None and is_full:
-                deferred_place = next((place for place in places if place.key in self._given_back), None)
+                deferred_place = next(
+                    (place for place in places if place.key in self._deferred_releases), None
+                )
                 if deferred_place is not None:
                     # Release that place now, or the caller would wait for the end of its own block.
-                    await store.remove(deferred_place.path, deferred_place.stored, self._limit())
+                    await store.remove(deferred_place.path, deferred_place.stored, self._request_deadline())
                     continue
             if own_place is None and (grant is None or is_full):
                 return places
             if self._before_write is not None:
                 self._before_write()
             if own_place is not None:
-                data = self._record(own_place.token, taken_ms=own_place.taken_ms)
-                if await store.put(own_place.path, own_place.stored, data, self._limit()):
+                data = self._encode_place(own_place.token, taken_ms=own_place.taken_ms)
+                if await store.put(own_place.path, own_place.stored, data, self._request_deadline()):
                     return own_place.token
             elif grant is not None:
                 path = f"{self._path}{PLACE_PREFIX}{grant.token}"
-                await store.add(grant, path, self._record(grant.token), self._limit())
+                await store.add(grant, path, self._encode_place(grant.token), self._request_deadline())
                 return grant.token
 
-    def _record(self, token: int, **extra_fields: object) -> bytes:
+    def _encode_place(self, token: int, **extra_fields: object) -> bytes:
         """Return the data of this holder's place."""
-        return encode_place(self._path, self._ttl_ms, self._holder, token, self._places, **extra_fields)
+        return encode_place(self._path, self._ttl_ms, self._holder, token, self._max_places, **extra_fields)
 
 
 async def sweep_sometimes_async(store: AsyncReservationStore, timeout_s: float | None) -> None:
@@ -331,7 +336,7 @@ async def _sweep_async(store: AsyncReservationStore, timeout_s: float) -> None:
     """
     last_start = Deadline(timeout_s / 2)
     deadline = Deadline(timeout_s)
-    deletes_left = _MOST_SWEPT
+    deletes_left = _MAX_SWEEP_DELETES
     with suppress(ZkCoordError):  # they may be another user's, or on a server that is slow or down
         while (
             deletes_left

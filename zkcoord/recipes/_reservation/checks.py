@@ -19,9 +19,9 @@ from zkcoord._runtime.deadline import Deadline
 from zkcoord.znodes import check_path
 
 MAX_PLACES = 1_000
-LONGEST_TTL_S = 3_660 * 86_400
+MAX_TTL_S = 3_660 * 86_400
 
-_LONGEST_NAME = 200
+_MAX_HOLDER_LENGTH = 200
 
 #: What the paths of a reservation's own locks and records contain.
 _RESERVED_PARTS = (f"{QUEUE_LOCK_SUFFIX}/", f"/{NAME_LOCKS_SEGMENT}/", PLACE_PREFIX, PAUSE_PREFIX, "/%now/")
@@ -39,10 +39,15 @@ def check_own_path(path: str) -> str:
 
 def check_holder(holder: object) -> str:
     """Return a holder's name as a plain `str`, even if it is an instance of a subclass."""
-    if isinstance(holder, str) and holder.strip() and len(holder) <= _LONGEST_NAME and holder.isprintable():
+    if (
+        isinstance(holder, str)
+        and holder.strip()
+        and len(holder) <= _MAX_HOLDER_LENGTH
+        and holder.isprintable()
+    ):
         return str.__str__(holder)
     raise ConfigError(
-        f"holder must be a name of 1 to {_LONGEST_NAME} printable characters, such as the id of a run, not"
+        f"holder must be a name of 1 to {_MAX_HOLDER_LENGTH} printable characters, such as the id of a run, not"
         f" {holder!r:.80}"
     )
 
@@ -50,7 +55,7 @@ def check_holder(holder: object) -> str:
 def check_ttl_ms(ttl: object) -> int:
     """Return a ttl, given in seconds or as a `timedelta`, in milliseconds. None, for no limit, gives 0."""
     ttl_s = optional_seconds("ttl", ttl, is_positive=True) or 0.0
-    if ttl_s > LONGEST_TTL_S:
+    if ttl_s > MAX_TTL_S:
         raise ConfigError("ttl is more than ten years: give seconds, or None for no limit")
     return ceil(ttl_s * 1000)
 

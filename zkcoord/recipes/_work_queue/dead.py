@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkcoord import ConfigError, ConnectionLostError, LoginRefusedError, znodes
-from zkcoord.recipes._work_queue.dead_async import _TRANSACTION_BYTES, _by_id, _priorities
+from zkcoord.recipes._work_queue.dead_async import _MAX_TRANSACTION_BYTES, _group_by_id, _priority_directories
 from zkcoord.recipes._work_queue.dead_async import AsyncDeadLetters as AsyncDeadLetters
 from zkcoord.recipes._work_queue.items import ItemName, item_prefix, parse_item_name
 from zkcoord.recipes._work_queue.layout import QueueLayout
@@ -28,7 +28,7 @@ class DeadLetters:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
         # The entries of the last listing by item id, so that calls for many ids need only one listing.
-        self._by_id: dict[str, list[ItemName]] = {}
+        self._entries_by_id: dict[str, list[ItemName]] = {}
 
     def read(self, limit: int, deadline: Deadline) -> list[tuple[ItemName, bytes]]:
         """Return up to `limit` dead letters, each with its data, by priority and then oldest first."""
@@ -95,7 +95,7 @@ class DeadLetters:
                     data_by_entry = {entry: b"" for entry in entries if entry in present}
                 removed += [entry for entry in entries if entry in maybe_removed and entry not in present]
                 entries = list(data_by_entry)
-                while batch := self._fitting(entries[:max_batch_size], data_by_entry):
+                while batch := self._next_batch(entries[:max_batch_size], data_by_entry):
                     if self._commit(batch, deadline, revives):
                         removed += batch
                     elif revives:
@@ -109,7 +109,7 @@ class DeadLetters:
                 if deadline.is_over or isinstance(error, LoginRefusedError):
                     error.maybe_applied = bool(maybe_removed)
                     raise
-        for priority in _priorities(removed) if revives else ():
+        for priority in _priority_directories(removed) if revives else ():
             self._layout.on_put(priority)
         return removed
 
@@ -119,11 +119,11 @@ class DeadLetters:
 
         It tries the cached listing first. Only a new listing can show that there is no such dead letter.
         """
-        entries_by_id = self._by_id
+        entries_by_id = self._entries_by_id
         for is_fresh in (False, True):
             if is_fresh:
-                entries_by_id = _by_id(self.converted_entries(deadline))
-                self._by_id = entries_by_id
+                entries_by_id = _group_by_id(self.converted_entries(deadline))
+                self._entries_by_id = entries_by_id
             copies = entries_by_id.get(str(item_id), [])
             for entry in copies:
                 try:
@@ -138,7 +138,7 @@ class DeadLetters:
                     return True
         return False
 
-    def _fitting(
+    def _next_batch(
         self, entries: Sequence[ItemName], data_by_entry: dict[ItemName, bytes]
     ) -> dict[ItemName, bytes]:
         """
@@ -148,7 +148,7 @@ class DeadLetters:
         size = 0
         for entry in entries:
             size += 2 * len(self._directory + entry.name) + len(data_by_entry[entry])
-            if batch and size > _TRANSACTION_BYTES:
+            if batch and size > _MAX_TRANSACTION_BYTES:
                 break
             batch[entry] = data_by_entry[entry]
         return batch
@@ -168,7 +168,7 @@ class DeadLetters:
                         {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
                     )
 
-        for priority in _priorities(batch) if revives else ():
+        for priority in _priority_directories(batch) if revives else ():
             self._layout.ensure_directories(deadline, f"items/{priority}")
         if znodes.transaction(write, **self._layout.call_options(deadline)):
             return True

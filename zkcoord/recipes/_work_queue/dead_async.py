@@ -18,7 +18,7 @@ from zkcoord.recipes._work_queue.old_items_async import move_old_async, parse_ol
 from zkcoord.znodes import Deadline, Znode
 
 #: Most bytes of one transaction, well below the server's limit. A larger item goes alone.
-_TRANSACTION_BYTES = 256_000
+_MAX_TRANSACTION_BYTES = 256_000
 
 
 class AsyncDeadLetters:
@@ -28,7 +28,7 @@ class AsyncDeadLetters:
         self._layout = layout
         self._directory = f"{layout.path}/dead"
         # The entries of the last listing by item id, so that calls for many ids need only one listing.
-        self._by_id: dict[str, list[ItemName]] = {}
+        self._entries_by_id: dict[str, list[ItemName]] = {}
 
     async def read(self, limit: int, deadline: Deadline) -> list[tuple[ItemName, bytes]]:
         """Return up to `limit` dead letters, each with its data, by priority and then oldest first."""
@@ -97,7 +97,7 @@ class AsyncDeadLetters:
                     data_by_entry = {entry: b"" for entry in entries if entry in present}
                 removed += [entry for entry in entries if entry in maybe_removed and entry not in present]
                 entries = list(data_by_entry)
-                while batch := self._fitting(entries[:max_batch_size], data_by_entry):
+                while batch := self._next_batch(entries[:max_batch_size], data_by_entry):
                     if await self._commit(batch, deadline, revives):
                         removed += batch
                     elif revives:
@@ -111,7 +111,7 @@ class AsyncDeadLetters:
                 if deadline.is_over or isinstance(error, LoginRefusedError):
                     error.maybe_applied = bool(maybe_removed)
                     raise
-        for priority in _priorities(removed) if revives else ():
+        for priority in _priority_directories(removed) if revives else ():
             self._layout.on_put(priority)
         return removed
 
@@ -121,11 +121,11 @@ class AsyncDeadLetters:
 
         It tries the cached listing first. Only a new listing can show that there is no such dead letter.
         """
-        entries_by_id = self._by_id
+        entries_by_id = self._entries_by_id
         for is_fresh in (False, True):
             if is_fresh:
-                entries_by_id = _by_id(await self.converted_entries(deadline))
-                self._by_id = entries_by_id
+                entries_by_id = _group_by_id(await self.converted_entries(deadline))
+                self._entries_by_id = entries_by_id
             copies = entries_by_id.get(str(item_id), [])
             for entry in copies:
                 try:
@@ -140,7 +140,7 @@ class AsyncDeadLetters:
                     return True
         return False
 
-    def _fitting(
+    def _next_batch(
         self, entries: Sequence[ItemName], data_by_entry: dict[ItemName, bytes]
     ) -> dict[ItemName, bytes]:
         """
@@ -150,7 +150,7 @@ class AsyncDeadLetters:
         size = 0
         for entry in entries:
             size += 2 * len(self._directory + entry.name) + len(data_by_entry[entry])
-            if batch and size > _TRANSACTION_BYTES:
+            if batch and size > _MAX_TRANSACTION_BYTES:
                 break
             batch[entry] = data_by_entry[entry]
         return batch
@@ -170,7 +170,7 @@ class AsyncDeadLetters:
                         {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
                     )
 
-        for priority in _priorities(batch) if revives else ():
+        for priority in _priority_directories(batch) if revives else ():
             await self._layout.ensure_directories(deadline, f"items/{priority}")
         if await znodes.transaction_async(write, **self._layout.call_options(deadline)):
             return True
@@ -178,12 +178,12 @@ class AsyncDeadLetters:
         return False
 
 
-def _priorities(entries: Iterable[ItemName]) -> set[str]:
+def _priority_directories(entries: Iterable[ItemName]) -> set[str]:
     """Return the names of the directories for the priorities of these items."""
     return {f"{entry.priority:04d}" for entry in entries}
 
 
-def _by_id(entries: Iterable[ItemName]) -> dict[str, list[ItemName]]:
+def _group_by_id(entries: Iterable[ItemName]) -> dict[str, list[ItemName]]:
     entries_by_id: dict[str, list[ItemName]] = {}
     for entry in entries:
         entries_by_id.setdefault(entry.id, []).append(entry)

@@ -32,10 +32,10 @@ from zkcoord import (
 from zkcoord._runtime import clock
 from zkcoord._runtime.log import as_event
 from zkcoord.recipes._work_queue.claims import ClaimManager, ItemClaim
-from zkcoord.recipes._work_queue.finder_async import _NO_ITEM, _UNFINISHED, _is_about_item
-from zkcoord.recipes._work_queue.finder_async import CLAIM_S as CLAIM_S
-from zkcoord.recipes._work_queue.finder_async import MOST_AT_ONCE as MOST_AT_ONCE
-from zkcoord.recipes._work_queue.finder_async import WIDEST as WIDEST
+from zkcoord.recipes._work_queue.finder_async import _NO_ITEM_TEXT, _UNFINISHED_TEXT, _is_about_item
+from zkcoord.recipes._work_queue.finder_async import MAX_CONCURRENT_CLAIMS as MAX_CONCURRENT_CLAIMS
+from zkcoord.recipes._work_queue.finder_async import MAX_SPREAD as MAX_SPREAD
+from zkcoord.recipes._work_queue.finder_async import MIN_CLAIM_TIMEOUT_S as MIN_CLAIM_TIMEOUT_S
 from zkcoord.recipes._work_queue.finder_async import AsyncItemFinder as AsyncItemFinder
 from zkcoord.recipes._work_queue.finder_async import log as log
 from zkcoord.recipes._work_queue.items import (
@@ -67,17 +67,17 @@ class ItemFinder:
         self.waiters = ClaimerQueue()
         self.listeners: set[Callable[[], None]] = set()
         # Lets concurrent claimers share the request that confirms that the listings are still valid.
-        self._confirming = SharedRead()
+        self._shared_revalidation = SharedRead()
         # The claims that this object is writing now, by the item's name.
-        self._trying: dict[str, ItemClaim] = {}
-        self._taken = ChildrenCache(f"{self._path}/claims", self.wake, small=0)
+        self._pending_claims: dict[str, ItemClaim] = {}
+        self._claims_listing = ChildrenCache(f"{self._path}/claims", self.wake, small=0)
         self._priorities = ChildrenCache(f"{self._path}/items", self.wake)
         # The listings of the items, by the name of their priority's directory.
         self._listings: dict[str, ChildrenCache] = {}
         # Among how many of the first free items a claimer picks at random.
         self._spread = 1
         # Until this time, other consumers are expected to compete for items.
-        self._alone_from = 0.0
+        self._contended_until = 0.0
 
     def claim(self, timeout: float | timedelta | None) -> ItemClaim:
         """
@@ -114,7 +114,7 @@ class ItemFinder:
                     if error.is_passing_refusal or isinstance(error, LoginRefusedError):
                         raise
                 if deadline.is_over:
-                    detail = _NO_ITEM if has_searched and not self.may_have_item() else _UNFINISHED
+                    detail = _NO_ITEM_TEXT if has_searched and not self.may_have_item() else _UNFINISHED_TEXT
                     timeout_error = WaitTimeoutError(self._path, clock.now() - began, detail)
                     raise Coordinator.of(self._layout.client).error_for(timeout_error)
                 # The first waiter searches for all. The others search only in case it hangs.
@@ -144,7 +144,7 @@ class ItemFinder:
 
     def may_have_item(self) -> bool:
         """Return whether the listings show a free item, or have missed a change that may have brought one."""
-        claimed_names = set() if self._taken.is_outdated else self._taken.names
+        claimed_names = set() if self._claims_listing.is_outdated else self._claims_listing.names
         item_listings = map(self._listings.get, self._priorities.names)
         return self._priorities.is_outdated or any(
             listing is None or listing.is_outdated or listing.pick(claimed_names, 1)
@@ -153,7 +153,11 @@ class ItemFinder:
 
     def _all_listings(self) -> list[ChildrenCache]:
         """Return the listings of the claims, of the priorities, and of the items of each known priority."""
-        return [self._taken, self._priorities, *filter(None, map(self._listings.get, self._priorities.names))]
+        return [
+            self._claims_listing,
+            self._priorities,
+            *filter(None, map(self._listings.get, self._priorities.names)),
+        ]
 
     def claim_first_free(self, claimer: Claimer, deadline: Deadline, since: float) -> ItemClaim | None:
         """
@@ -171,9 +175,9 @@ class ItemFinder:
         self._claims.nack_callers_lost_claims()
         refusals = 0
         while True:
-            self._check(claimer)
+            self._check_not_stopped(claimer)
             try:
-                self._layout.ensure_directories(self._step(deadline))  # connects
+                self._layout.ensure_directories(self._request_deadline(deadline))  # connects
                 return self._find(claimer, deadline, since)
             except GrantLostError:
                 continue  # the next attempt acquires the read lock again
@@ -193,18 +197,18 @@ class ItemFinder:
                     self.close()
                     self._claims.release_read_lock()
 
-    def _check(self, claimer: Claimer) -> None:
+    def _check_not_stopped(self, claimer: Claimer) -> None:
         """Raise `AcquireCancelledError` if the queue was closed, or the claimer's pool was stopped."""
         self._claims.check_open()
         if claimer.pool_stopped is not None and claimer.pool_stopped.is_set():
             raise AcquireCancelledError(self._path, "cancelled")
 
-    def _step(self, deadline: Deadline) -> Deadline:
+    def _request_deadline(self, deadline: Deadline) -> Deadline:
         """Return the deadline for the next requests, after which the caller checks whether the queue was closed."""
         is_connected = Coordinator.of(self._layout.client).client.connected
-        return deadline.within(self._step_s() if is_connected else CLOSE_CHECK_INTERVAL_S)
+        return deadline.within(self._request_timeout_s() if is_connected else CLOSE_CHECK_INTERVAL_S)
 
-    def _step_s(self) -> float:
+    def _request_timeout_s(self) -> float:
         """Return enough time for some round trips to any server on which the session can live."""
         return max(DEFAULT_TIMEOUT_S, Coordinator.of(self._layout.client).session_timeout or 0.0)
 
@@ -214,17 +218,17 @@ class ItemFinder:
 
         Listings that are due, or began before `since`, are renewed first. Old items are converted on the way.
         """
-        call_options = self._layout.call_options(self._step(deadline))
+        call_options = self._layout.call_options(self._request_deadline(deadline))
         holds_read_lock = self._claims.holds_read_lock
         began = clock.now()
         # Without competing consumers, the changes are this object's own, so some listings can be skipped. If that
         # guess is wrong, one claim fails.
-        is_alone = not since and holds_read_lock and began >= self._alone_from
-        ChildrenCache.revalidate(self._all_listings(), since, self._confirming, **call_options)
+        is_alone = not since and holds_read_lock and began >= self._contended_until
+        ChildrenCache.revalidate(self._all_listings(), since, self._shared_revalidation, **call_options)
         if not holds_read_lock:  # after a loss of the lock, this object's own claims are gone
-            ChildrenCache.revalidate([self._taken], began, self._confirming, **call_options)
-        if self._taken.names or not is_alone:
-            self._taken.read(since if holds_read_lock else began, **call_options)
+            ChildrenCache.revalidate([self._claims_listing], began, self._shared_revalidation, **call_options)
+        if self._claims_listing.names or not is_alone:
+            self._claims_listing.read(since if holds_read_lock else began, **call_options)
         self._priorities.read(since, **call_options)
         if move_old(
             self._path, "items", self._priorities.names, self._layout.client, call_options["timeout"]
@@ -238,11 +242,13 @@ class ItemFinder:
             listing = self._listings.get(name) or self._listings.setdefault(
                 name, ChildrenCache(f"{self._path}/items/{name}", self.wake)
             )
-            if not (is_alone and listing.has_known_free_item(self._taken.names | {*self._trying})):
+            if not (
+                is_alone and listing.has_known_free_item(self._claims_listing.names | {*self._pending_claims})
+            ):
                 listing.read(since, **call_options)
             if not listing.names and parse_old(name):  # the listing of an old item watches its claim
                 self.wake()
-            while entry := listing.pick(self._taken.names | {*self._trying}, self._spread):
+            while entry := listing.pick(self._claims_listing.names | {*self._pending_claims}, self._spread):
                 if claimed := self._claim(claimer, entry, listing, deadline):
                     return claimed
                 listing.read(0.0, **call_options)
@@ -257,25 +263,27 @@ class ItemFinder:
         If the server refuses the claim because of permissions or the like, log that, skip the item from now on, and
         return None. A pool that may write no claims at all gets the `ConfigError` instead.
         """
-        self._check(claimer)
+        self._check_not_stopped(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
-        loss_signal = self._claims.acquire_read_lock(self._step(deadline).within(self._step_s() / 2))
-        if entry.name in self._taken.names:  # another thread has claimed it meanwhile
+        loss_signal = self._claims.acquire_read_lock(
+            self._request_deadline(deadline).within(self._request_timeout_s() / 2)
+        )
+        if entry.name in self._claims_listing.names:  # another thread has claimed it meanwhile
             return None
-        deadline = self._step(deadline).at_least(CLAIM_S)
+        deadline = self._request_deadline(deadline).at_least(MIN_CLAIM_TIMEOUT_S)
         client = Coordinator.of(self._layout.client)
         claim_data = os.urandom(16)
         claimed = ItemClaim(entry, listing, loss_signal.grant, loss_signal, Event(), client, claim_data)
         claimed.is_pooled = claimer.pool_stopped is not None
         try:
-            if self._trying.setdefault(entry.name, claimed) is not claimed:
+            if self._pending_claims.setdefault(entry.name, claimed) is not claimed:
                 return None
-            if len(self._trying) < MOST_AT_ONCE:
+            if len(self._pending_claims) < MAX_CONCURRENT_CLAIMS:
                 claimer.leave()  # only now, or the next waiter would pick the same item
             if not self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
-                self._spread = min(2 * self._spread, WIDEST)  # other consumers try the same items
-                self._alone_from = clock.now() + RELIST_INTERVAL_S
+                self._spread = min(2 * self._spread, MAX_SPREAD)  # other consumers try the same items
+                self._contended_until = clock.now() + RELIST_INTERVAL_S
                 return None
             self._spread = max(1, self._spread * 9 // 10)
             return None if claimed.is_acked_or_nacked else claimed
@@ -291,11 +299,11 @@ class ItemFinder:
             listing.done.add(entry.name)
             return None
         finally:
-            if self._trying.get(entry.name) is claimed:
+            if self._pending_claims.get(entry.name) is claimed:
                 try:
-                    self._taken.set_present(entry.name, is_present=True)
+                    self._claims_listing.set_present(entry.name, is_present=True)
                 finally:
-                    del self._trying[entry.name]
+                    del self._pending_claims[entry.name]
                 if claimed.is_ended_or_lost:
                     self.wake()  # other claimers have skipped this item, and it may be free
 
@@ -305,7 +313,7 @@ class ItemFinder:
 
     def on_claim_deleted(self, name: str) -> None:
         """Remove a claim that this object has deleted from the listing, without waiting for the watch event."""
-        self._taken.set_present(name, is_present=False)
+        self._claims_listing.set_present(name, is_present=False)
         self.wake()
 
     def wake(self) -> None:
@@ -316,5 +324,5 @@ class ItemFinder:
 
     def close(self) -> None:
         """Remove the watches."""
-        for listing in (self._taken, self._priorities, *self._listings.values()):
+        for listing in (self._claims_listing, self._priorities, *self._listings.values()):
             listing.close()

@@ -28,9 +28,9 @@ from zkcoord import (
 from zkcoord._runtime.log import as_event
 from zkcoord._stores.work import hide_from_telemetry
 from zkcoord.errors import explain
-from zkcoord.recipes._work_queue.idle_pools_async import AGAIN_S as AGAIN_S
+from zkcoord.recipes._work_queue.idle_pools_async import MAX_PERMIT_S as MAX_PERMIT_S
 from zkcoord.recipes._work_queue.idle_pools_async import PERMITS as PERMITS
-from zkcoord.recipes._work_queue.idle_pools_async import TURN_S as TURN_S
+from zkcoord.recipes._work_queue.idle_pools_async import RETRY_S as RETRY_S
 from zkcoord.recipes._work_queue.idle_pools_async import AsyncIdlePoolQueue as AsyncIdlePoolQueue
 from zkcoord.recipes._work_queue.idle_pools_async import log as log
 from zkcoord.recipes._work_queue.layout import QueueLayout
@@ -57,10 +57,10 @@ class IdlePoolQueue:
         self._semaphore = ZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
-        self._on_turn = on_turn
-        self._idle: set[object] = set()  # the workers that have found nothing
-        # Set when a condition of `_wait_for` may have changed.
-        self._news = Event()
+        self._on_watch_start = on_turn
+        self._idle_workers: set[object] = set()  # the workers that have found nothing
+        # Set when a condition of `_wait_for_pools` may have changed.
+        self._changed = Event()
         # Whether a worker has claimed an item since the permit was acquired.
         self._has_item = False
         self._has_warned = False
@@ -68,9 +68,9 @@ class IdlePoolQueue:
 
     def on_worker_idle(self, worker: object) -> None:
         """Record that a worker has found no item."""
-        if worker not in self._idle:
-            self._idle.add(worker)
-            self._news.set()
+        if worker not in self._idle_workers:
+            self._idle_workers.add(worker)
+            self._changed.set()
 
     def on_worker_busy(self, worker: object) -> None:
         """
@@ -78,15 +78,15 @@ class IdlePoolQueue:
 
         The pool then releases its permit, which spreads the items over all pools.
         """
-        self._idle.discard(worker)
+        self._idle_workers.discard(worker)
         self._has_item = True
         if self.is_watching:
-            self._news.set()
+            self._changed.set()
 
     def stop(self) -> None:
         """Make `queue_while_idle` release its permit and return. Safe from any thread; does not wait."""
         self._is_stopped = True
-        self._news.set()
+        self._changed.set()
 
     def cancel(self) -> None:
         """
@@ -102,31 +102,31 @@ class IdlePoolQueue:
         """
         hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
-            if not self._idle:
-                self._wait_for(lambda: bool(self._idle), None)
+            if not self._idle_workers:
+                self._wait_for(lambda: bool(self._idle_workers), None)
                 continue
             try:
                 with suppress(AcquireTimeoutError):
-                    self._take_turn()
+                    self._watch_with_permit()
                 self._has_warned = False
             except ZkCoordError as error:
                 if self._is_refusal(error):
                     self._warn(error)
-                    self._watch(lambda: False, TURN_S)
+                    self._watch(lambda: False, MAX_PERMIT_S)
                 else:
-                    self._watch(lambda: False, AGAIN_S)
+                    self._watch(lambda: False, RETRY_S)
 
-    def _take_turn(self) -> None:
+    def _watch_with_permit(self) -> None:
         """
         Acquire a permit, and watch until a worker claims an item, none is idle, or the time for a permit is up.
 
         Raises:
             AcquireTimeoutError: no permit became free in time.
         """
-        grant = self._semaphore.acquire(timeout=TURN_S)
+        grant = self._semaphore.acquire(timeout=MAX_PERMIT_S)
         try:
             self._has_item = False
-            self._watch(lambda: self._has_item or not self._idle, TURN_S)
+            self._watch(lambda: self._has_item or not self._idle_workers, MAX_PERMIT_S)
         finally:
             grant.release()
 
@@ -134,7 +134,7 @@ class IdlePoolQueue:
         """Let the pool watch until `is_done` returns True, `timeout_s` has passed, or `stop` is called."""
         self.is_watching = True
         try:
-            self._on_turn()
+            self._on_watch_start()
             self._wait_for(is_done, timeout_s)
         finally:
             self.is_watching = False
@@ -145,8 +145,8 @@ class IdlePoolQueue:
         """
         deadline = Deadline(timeout_s)
         while True:
-            self._news = Event()
-            if self._is_stopped or condition() or not self._news.wait(deadline):
+            self._changed = Event()
+            if self._is_stopped or condition() or not self._changed.wait(deadline):
                 return
 
     @staticmethod

@@ -40,10 +40,10 @@ PERMITS = 2
 
 #: The longest time to hold a permit, to wait for one, or to watch without one after a refusal, in seconds. To
 #: monitoring that does not know this semaphore, a long hold or wait would look like a lock that is stuck.
-TURN_S = 60.0
+MAX_PERMIT_S = 60.0
 
 #: Seconds until the semaphore is tried again after an outage.
-AGAIN_S = 1.0
+RETRY_S = 1.0
 
 
 class AsyncIdlePoolQueue:
@@ -66,10 +66,10 @@ class AsyncIdlePoolQueue:
         self._semaphore = AsyncZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
-        self._on_turn = on_turn
-        self._idle: set[object] = set()  # the workers that have found nothing
-        # Set when a condition of `_wait_for` may have changed.
-        self._news = AsyncEvent()
+        self._on_watch_start = on_turn
+        self._idle_workers: set[object] = set()  # the workers that have found nothing
+        # Set when a condition of `_wait_for_pools` may have changed.
+        self._changed = AsyncEvent()
         # Whether a worker has claimed an item since the permit was acquired.
         self._has_item = False
         self._has_warned = False
@@ -79,9 +79,9 @@ class AsyncIdlePoolQueue:
 
     def on_worker_idle(self, worker: object) -> None:
         """Record that a worker has found no item."""
-        if worker not in self._idle:
-            self._idle.add(worker)
-            self._news.set()
+        if worker not in self._idle_workers:
+            self._idle_workers.add(worker)
+            self._changed.set()
 
     def on_worker_busy(self, worker: object) -> None:
         """
@@ -89,15 +89,15 @@ class AsyncIdlePoolQueue:
 
         The pool then releases its permit, which spreads the items over all pools.
         """
-        self._idle.discard(worker)
+        self._idle_workers.discard(worker)
         self._has_item = True
         if self.is_watching:
-            self._news.set()
+            self._changed.set()
 
     def stop(self) -> None:
         """Make `queue_while_idle` release its permit and return. Safe from any thread; does not wait."""
         self._is_stopped = True
-        self._news.set()
+        self._changed.set()
 
     def cancel(self) -> None:
         """
@@ -118,21 +118,21 @@ class AsyncIdlePoolQueue:
         """
         hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
-            if not self._idle:
-                await self._wait_for(lambda: bool(self._idle), None)
+            if not self._idle_workers:
+                await self._wait_for(lambda: bool(self._idle_workers), None)
                 continue
             try:
                 with suppress(AcquireTimeoutError):
-                    await self._take_turn()
+                    await self._watch_with_permit()
                 self._has_warned = False
             except ZkCoordError as error:
                 if self._is_refusal(error):
                     self._warn(error)
-                    await self._watch(lambda: False, TURN_S)
+                    await self._watch(lambda: False, MAX_PERMIT_S)
                 else:
-                    await self._watch(lambda: False, AGAIN_S)
+                    await self._watch(lambda: False, RETRY_S)
 
-    async def _take_turn(self) -> None:
+    async def _watch_with_permit(self) -> None:
         """
         Acquire a permit, and watch until a worker claims an item, none is idle, or the time for a permit is up.
 
@@ -142,14 +142,14 @@ class AsyncIdlePoolQueue:
         if ASYNC:
             self._acquiring = current()
             try:
-                grant = await self._semaphore.acquire(timeout=TURN_S)
+                grant = await self._semaphore.acquire(timeout=MAX_PERMIT_S)
             finally:
                 self._acquiring = None
         else:
-            grant = self._semaphore.acquire(timeout=TURN_S)
+            grant = self._semaphore.acquire(timeout=MAX_PERMIT_S)
         try:
             self._has_item = False
-            await self._watch(lambda: self._has_item or not self._idle, TURN_S)
+            await self._watch(lambda: self._has_item or not self._idle_workers, MAX_PERMIT_S)
         finally:
             await grant.release()
 
@@ -157,7 +157,7 @@ class AsyncIdlePoolQueue:
         """Let the pool watch until `is_done` returns True, `timeout_s` has passed, or `stop` is called."""
         self.is_watching = True
         try:
-            self._on_turn()
+            self._on_watch_start()
             await self._wait_for(is_done, timeout_s)
         finally:
             self.is_watching = False
@@ -168,8 +168,8 @@ class AsyncIdlePoolQueue:
         """
         deadline = Deadline(timeout_s)
         while True:
-            self._news = AsyncEvent()
-            if self._is_stopped or condition() or not await self._news.wait(deadline):
+            self._changed = AsyncEvent()
+            if self._is_stopped or condition() or not await self._changed.wait(deadline):
                 return
 
     @staticmethod

@@ -22,10 +22,10 @@ from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.znodes.clean_up import unwatch
 from zkcoord._stores.zookeeper.znodes.stats import children_and_stat, stats
 from zkcoord.recipes._work_queue.items_async import CLOSE_CHECK_INTERVAL_S as CLOSE_CHECK_INTERVAL_S
-from zkcoord.recipes._work_queue.items_async import LISTING_SHARE as LISTING_SHARE
-from zkcoord.recipes._work_queue.items_async import LONGEST_PAUSE_S as LONGEST_PAUSE_S
+from zkcoord.recipes._work_queue.items_async import LISTING_PAUSE_FACTOR as LISTING_PAUSE_FACTOR
+from zkcoord.recipes._work_queue.items_async import MAX_LISTING_PAUSE_S as MAX_LISTING_PAUSE_S
+from zkcoord.recipes._work_queue.items_async import MAX_SMALL_LISTING as MAX_SMALL_LISTING
 from zkcoord.recipes._work_queue.items_async import RELIST_INTERVAL_S as RELIST_INTERVAL_S
-from zkcoord.recipes._work_queue.items_async import SMALL as SMALL
 from zkcoord.recipes._work_queue.items_async import AsyncChildrenCache as AsyncChildrenCache
 from zkcoord.recipes._work_queue.items_async import ItemName as ItemName
 from zkcoord.recipes._work_queue.items_async import _stamp_of
@@ -52,25 +52,25 @@ class ChildrenCache:
         done: the names that `pick` skips, since their items are gone or cannot be claimed.
     """
 
-    def __init__(self, path: str, wake: Callable[[], None], small: int = SMALL) -> None:
+    def __init__(self, path: str, wake: Callable[[], None], small: int = MAX_SMALL_LISTING) -> None:
         self.names: set[str] = set()
         self.done: set[str] = set()
         self.path: str = path
         self._wake = wake
-        self._small = small
-        # The number of changes so far. It starts ahead of `_seen`, so that a new cache is outdated.
+        self._max_small_count = small
+        # The number of changes so far. It starts ahead of `_listed_changes`, so that a new cache is outdated.
         self._changes = 1
         # The value of `_changes` when the last listing began.
-        self._seen = 0
+        self._listed_changes = 0
         # When the last listing, or the last check that confirmed it, began.
-        self._began = 0.0
+        self._listed_at = 0.0
         # When the pause after the last listing ends.
-        self._again_at = 0.0
+        self._pause_ends_at = 0.0
         # The names that are those of items, parsed and sorted.
         self._entries: list[ItemName] = []
         # The stamp of the last listing; None once the names are known to differ.
         self._stamp: object = None
-        self._shared = SharedRead()
+        self._shared_read = SharedRead()
         weak_self = weakref.ref(self)
 
         def changed() -> None:
@@ -79,7 +79,7 @@ class ChildrenCache:
             if cache is not None:
                 cache.mark_changed()
 
-        self._changed = changed
+        self._watch_callback = changed
         # The client that has the watch.
         self._watching: Coordinator | None = None
 
@@ -90,7 +90,7 @@ class ChildrenCache:
         """Remove the watch."""
         if client := vars(self).get("_watching"):
             self._watching = None
-            unwatch(self.path, self._changed, client=client)
+            unwatch(self.path, self._watch_callback, client=client)
 
     def mark_changed(self) -> None:
         """Mark the names as outdated, and call `wake`. Safe from any thread."""
@@ -100,7 +100,7 @@ class ChildrenCache:
     @property
     def is_outdated(self) -> bool:
         """Whether the children are known to have changed since the last listing began."""
-        return self._changes != self._seen
+        return self._changes != self._listed_changes
 
     def set_present(self, name: str, *, is_present: bool) -> None:
         """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
@@ -121,22 +121,24 @@ class ChildrenCache:
         Raises:
             NoNodeError: the znode does not exist.
         """
-        self._shared.run(
-            partial(self._is_due, since, clock.now()), partial(self._list, call_options), call_options
+        self._shared_read.run(
+            partial(self._is_due, since, clock.now()),
+            partial(self._list_children, call_options),
+            call_options,
         )
 
-    def _list(self, call_options: dict[str, Any]) -> None:
+    def _list_children(self, call_options: dict[str, Any]) -> None:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
         client = Coordinator.of(call_options.get("client"))
         try:
-            reply = children_and_stat(self.path, self._changed, **call_options)
+            reply = children_and_stat(self.path, self._watch_callback, **call_options)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
         if reply is None:
             raise NoNodeError
-        pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
+        pause_s = min(LISTING_PAUSE_FACTOR * (clock.now() - began), MAX_LISTING_PAUSE_S)
         pause_ends_at = clock.now() + pause_s
         children, stat = reply
         names = set(children)
@@ -145,15 +147,15 @@ class ChildrenCache:
         entries = sorted(
             entry for name in children if (entry := entry_by_name.get(name) or parse_item_name(name))
         )
-        if began >= self._began:  # otherwise this listing has hung, and a newer one has overtaken it
+        if began >= self._listed_at:  # otherwise this listing has hung, and a newer one has overtaken it
             self.names = names
             self._entries = entries
             self._stamp = stamp
-            self._again_at = pause_ends_at
+            self._pause_ends_at = pause_ends_at
             self.done &= names
             # Set these last: from now on, other threads trust the entries.
-            self._seen = changes
-            self._began = began
+            self._listed_changes = changes
+            self._listed_at = began
 
     @staticmethod
     def revalidate(
@@ -187,8 +189,8 @@ class ChildrenCache:
                 stamps, stats([listing.path for listing in stamps], **call_options), strict=True
             ):
                 if listing._stamp == _stamp_of(stat, client) and not listing.is_outdated:
-                    listing._began = max(listing._began, began)
-                    listing._again_at = max(listing._again_at, began)
+                    listing._listed_at = max(listing._listed_at, began)
+                    listing._pause_ends_at = max(listing._pause_ends_at, began)
                 elif listing._stamp is stamps[listing]:
                     listing._stamp = None
 
@@ -200,13 +202,13 @@ class ChildrenCache:
 
         It never does if a listing has begun since `now`, and always if the last one began before `since`.
         """
-        return self._began < now and (self._began < since or self._due_at() <= now)
+        return self._listed_at < now and (self._listed_at < since or self._due_at() <= now)
 
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
         if not self.is_outdated:
-            return self._again_at + RELIST_INTERVAL_S
-        return self._again_at if len(self.names) > self._small else 0.0
+            return self._pause_ends_at + RELIST_INTERVAL_S
+        return self._pause_ends_at if len(self.names) > self._max_small_count else 0.0
 
     def pick(self, busy: set[str], spread: int) -> ItemName | None:
         """
@@ -230,8 +232,8 @@ class ChildrenCache:
 
         A new listing would then find no better item, since newer items come behind that one.
         """
-        is_recent = clock.now() < self._began + RELIST_INTERVAL_S
-        return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
+        is_recent = clock.now() < self._listed_at + RELIST_INTERVAL_S
+        return is_recent and len(self.names) <= self._max_small_count and self.pick(busy, 1) is not None
 
     def next_check_in_s(self, searched_at: float) -> float:
         """

@@ -26,11 +26,11 @@ from zkcoord._stores.zookeeper.znodes.stats_async import children_and_stat_async
 from zkcoord.recipes._work_queue.shared_reads_async import AsyncSharedRead
 
 #: A directory with up to this many children is listed again after each change.
-SMALL = 100
+MAX_SMALL_LISTING = 100
 #: After listing a larger directory, a consumer pauses this many times as long as the listing took.
-LISTING_SHARE = 20
+LISTING_PAUSE_FACTOR = 20
 #: The longest such pause, in seconds. It is limited, since an outage can make a listing take many seconds.
-LONGEST_PAUSE_S = 10.0
+MAX_LISTING_PAUSE_S = 10.0
 
 #: Seconds without a watch event after which a directory is listed again.
 RELIST_INTERVAL_S = 5.0
@@ -114,25 +114,25 @@ class AsyncChildrenCache:
         done: the names that `pick` skips, since their items are gone or cannot be claimed.
     """
 
-    def __init__(self, path: str, wake: Callable[[], None], small: int = SMALL) -> None:
+    def __init__(self, path: str, wake: Callable[[], None], small: int = MAX_SMALL_LISTING) -> None:
         self.names: set[str] = set()
         self.done: set[str] = set()
         self.path: str = path
         self._wake = wake
-        self._small = small
-        # The number of changes so far. It starts ahead of `_seen`, so that a new cache is outdated.
+        self._max_small_count = small
+        # The number of changes so far. It starts ahead of `_listed_changes`, so that a new cache is outdated.
         self._changes = 1
         # The value of `_changes` when the last listing began.
-        self._seen = 0
+        self._listed_changes = 0
         # When the last listing, or the last check that confirmed it, began.
-        self._began = 0.0
+        self._listed_at = 0.0
         # When the pause after the last listing ends.
-        self._again_at = 0.0
+        self._pause_ends_at = 0.0
         # The names that are those of items, parsed and sorted.
         self._entries: list[ItemName] = []
         # The stamp of the last listing; None once the names are known to differ.
         self._stamp: object = None
-        self._shared = AsyncSharedRead()
+        self._shared_read = AsyncSharedRead()
         weak_self = weakref.ref(self)
 
         def changed() -> None:
@@ -141,7 +141,7 @@ class AsyncChildrenCache:
             if cache is not None:
                 cache.mark_changed()
 
-        self._changed = changed
+        self._watch_callback = changed
         # The client that has the watch.
         self._watching: Coordinator | None = None
 
@@ -152,7 +152,7 @@ class AsyncChildrenCache:
         """Remove the watch."""
         if client := vars(self).get("_watching"):
             self._watching = None
-            unwatch(self.path, self._changed, client=client)
+            unwatch(self.path, self._watch_callback, client=client)
 
     def mark_changed(self) -> None:
         """Mark the names as outdated, and call `wake`. Safe from any thread."""
@@ -162,7 +162,7 @@ class AsyncChildrenCache:
     @property
     def is_outdated(self) -> bool:
         """Whether the children are known to have changed since the last listing began."""
-        return self._changes != self._seen
+        return self._changes != self._listed_changes
 
     def set_present(self, name: str, *, is_present: bool) -> None:
         """Add a name to `names`, or remove it, until the next listing. A difference marks the cache as outdated."""
@@ -183,22 +183,24 @@ class AsyncChildrenCache:
         Raises:
             NoNodeError: the znode does not exist.
         """
-        await self._shared.run(
-            partial(self._is_due, since, clock.now()), partial(self._list, call_options), call_options
+        await self._shared_read.run(
+            partial(self._is_due, since, clock.now()),
+            partial(self._list_children, call_options),
+            call_options,
         )
 
-    async def _list(self, call_options: dict[str, Any]) -> None:
+    async def _list_children(self, call_options: dict[str, Any]) -> None:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
         client = Coordinator.of(call_options.get("client"))
         try:
-            reply = await children_and_stat_async(self.path, self._changed, **call_options)
+            reply = await children_and_stat_async(self.path, self._watch_callback, **call_options)
         finally:
             self._watching = client  # only now: `close` may have been called meanwhile
         if reply is None:
             raise NoNodeError
-        pause_s = min(LISTING_SHARE * (clock.now() - began), LONGEST_PAUSE_S)
+        pause_s = min(LISTING_PAUSE_FACTOR * (clock.now() - began), MAX_LISTING_PAUSE_S)
         pause_ends_at = clock.now() + pause_s
         children, stat = reply
         names = set(children)
@@ -207,15 +209,15 @@ class AsyncChildrenCache:
         entries = sorted(
             entry for name in children if (entry := entry_by_name.get(name) or parse_item_name(name))
         )
-        if began >= self._began:  # otherwise this listing has hung, and a newer one has overtaken it
+        if began >= self._listed_at:  # otherwise this listing has hung, and a newer one has overtaken it
             self.names = names
             self._entries = entries
             self._stamp = stamp
-            self._again_at = pause_ends_at
+            self._pause_ends_at = pause_ends_at
             self.done &= names
             # Set these last: from now on, other tasks trust the entries.
-            self._seen = changes
-            self._began = began
+            self._listed_changes = changes
+            self._listed_at = began
 
     @staticmethod
     async def revalidate(
@@ -249,8 +251,8 @@ class AsyncChildrenCache:
                 stamps, await stats_async([listing.path for listing in stamps], **call_options), strict=True
             ):
                 if listing._stamp == _stamp_of(stat, client) and not listing.is_outdated:
-                    listing._began = max(listing._began, began)
-                    listing._again_at = max(listing._again_at, began)
+                    listing._listed_at = max(listing._listed_at, began)
+                    listing._pause_ends_at = max(listing._pause_ends_at, began)
                 elif listing._stamp is stamps[listing]:
                     listing._stamp = None
 
@@ -262,13 +264,13 @@ class AsyncChildrenCache:
 
         It never does if a listing has begun since `now`, and always if the last one began before `since`.
         """
-        return self._began < now and (self._began < since or self._due_at() <= now)
+        return self._listed_at < now and (self._listed_at < since or self._due_at() <= now)
 
     def _due_at(self) -> float:
         """Return when to list the names again; without a change, too, since a watch event can get lost."""
         if not self.is_outdated:
-            return self._again_at + RELIST_INTERVAL_S
-        return self._again_at if len(self.names) > self._small else 0.0
+            return self._pause_ends_at + RELIST_INTERVAL_S
+        return self._pause_ends_at if len(self.names) > self._max_small_count else 0.0
 
     def pick(self, busy: set[str], spread: int) -> ItemName | None:
         """
@@ -292,8 +294,8 @@ class AsyncChildrenCache:
 
         A new listing would then find no better item, since newer items come behind that one.
         """
-        is_recent = clock.now() < self._began + RELIST_INTERVAL_S
-        return is_recent and len(self.names) <= self._small and self.pick(busy, 1) is not None
+        is_recent = clock.now() < self._listed_at + RELIST_INTERVAL_S
+        return is_recent and len(self.names) <= self._max_small_count and self.pick(busy, 1) is not None
 
     def next_check_in_s(self, searched_at: float) -> float:
         """

@@ -40,7 +40,7 @@ class AsyncQueueLayout:
         self.client = client
         self.on_put: Callable[[str], None] = lambda _: None
         # The arguments for which `ensure_directories` has succeeded.
-        self._made: set[str] = set()
+        self._existing_directories: set[str] = set()
 
     def call_options(self, deadline: Deadline) -> dict[str, Any]:
         """Return the keyword arguments `client` and `timeout`, for a function of `zkcoord.znodes`."""
@@ -55,7 +55,7 @@ class AsyncQueueLayout:
         Raises:
             QueueConflictError: the path is used for something else.
         """
-        if directory in self._made:
+        if directory in self._existing_directories:
             return
         record = Record(self.path, "work-queue", 2)
         directories = ("items", "claims", "consumers", "dead", directory)
@@ -69,7 +69,7 @@ class AsyncQueueLayout:
             fields = await znodes.make_async(record, *directories, **self.call_options(deadline))
         if fields.get("converting"):
             await finish_conversion_async(record, self.client, deadline)
-        self._made.add(directory)
+        self._existing_directories.add(directory)
 
     async def ensure_for_reading(self, deadline: Deadline) -> None:
         """
@@ -85,11 +85,11 @@ class AsyncQueueLayout:
 
     def forget_directories(self) -> None:
         """Make `ensure_directories` ask the server again. Call this when a directory may have been deleted."""
-        self._made.clear()
+        self._existing_directories.clear()
 
     async def put(self, name: str, data: bytes, deadline: Deadline) -> None:
         """Create an item."""
-        await self._add({name: data}, deadline)
+        await self._create_items({name: data}, deadline)
 
     async def put_many(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Create items of one priority, by name, in one transaction. If that is too large, send nothing."""
@@ -97,7 +97,7 @@ class AsyncQueueLayout:
         # The server appends the sequence numbers before it logs the transaction.
         self.add_to_transaction({f"{name}{0:010d}": data for name, data in items.items()}, writes)
         check_transaction(f"split this batch of {len(items)} items: with their paths, it", writes)
-        await self._add(items, deadline)
+        await self._create_items(items, deadline)
 
     def add_to_transaction(self, items: dict[str, bytes], writes: Any) -> None:
         """Add the creation of items to the transaction `writes`. `items` has the data of each item by its name."""
@@ -105,7 +105,7 @@ class AsyncQueueLayout:
         for name, data in items.items():
             writes.create(f"{self.path}/items/{name[:_PRIORITY_DIGITS]}/{name}", data, acl, sequence=True)
 
-    async def _add(self, items: dict[str, bytes], deadline: Deadline) -> None:
+    async def _create_items(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """
         Create items of one priority in one transaction, and then call `on_put`.
 

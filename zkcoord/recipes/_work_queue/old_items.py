@@ -20,7 +20,12 @@ from functools import partial
 
 from zkcoord import ConnectionLostError, znodes
 from zkcoord.recipes._work_queue.items import ItemName, item_prefix
-from zkcoord.recipes._work_queue.old_items_async import _BATCH, _fitting, _unfinished, _write
+from zkcoord.recipes._work_queue.old_items_async import (
+    _MAX_BATCH_ITEMS,
+    _add_moves,
+    _moves_that_fit,
+    _unfinished_error,
+)
 from zkcoord.recipes._work_queue.old_items_async import begin_conversion_async as begin_conversion_async
 from zkcoord.recipes._work_queue.old_items_async import finish_conversion_async as finish_conversion_async
 from zkcoord.recipes._work_queue.old_items_async import move_old_async as move_old_async
@@ -31,7 +36,7 @@ from zkcoord.znodes import Client, Deadline, Record
 def begin_conversion(record: Record, client: Client, deadline: Deadline) -> None:
     """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
     old_data = Record(record.path, "work-queue").encode()
-    _change(record, old_data, record.encode(converting=True), client, deadline)
+    _replace_record(record, old_data, record.encode(converting=True), client, deadline)
 
 
 def finish_conversion(record: Record, client: Client, deadline: Deadline) -> None:
@@ -39,16 +44,18 @@ def finish_conversion(record: Record, client: Client, deadline: Deadline) -> Non
     for directory in ("items", "dead"):
         names = znodes.children(f"{record.path}/{directory}", client=client, timeout=deadline)
         move_old(record.path, directory, names or (), client, deadline)
-    _change(record, record.encode(converting=True), record.encode(), client, deadline)
+    _replace_record(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
-def _change(record: Record, old_data: bytes, new_data: bytes, client: Client, deadline: Deadline) -> None:
+def _replace_record(
+    record: Record, old_data: bytes, new_data: bytes, client: Client, deadline: Deadline
+) -> None:
     """Replace the record's data by `new_data`, if it equals `old_data` apart from whitespace."""
     while node := znodes.get(record.path, client=client, timeout=deadline):
         if b"".join(node.data.split()) != old_data:
             return
         if deadline.is_over:
-            raise _unfinished(record.path)
+            raise _unfinished_error(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
             znodes.replace(record.path, node, new_data, client=client, timeout=deadline)
 
@@ -63,16 +70,20 @@ def move_old(path: str, directory: str, names: Iterable[str], client: Client, de
     entries = sorted(entry for name in names if (entry := parse_old(name)))
     claimed_count = 0
     try:
-        for start in range(0, len(entries), _BATCH):
-            claimed_count += _move(path, directory, entries[start : start + _BATCH], client, deadline)
+        for start in range(0, len(entries), _MAX_BATCH_ITEMS):
+            claimed_count += _move_batch(
+                path, directory, entries[start : start + _MAX_BATCH_ITEMS], client, deadline
+            )
     except ConnectionLostError as error:
         if error.is_passing_refusal:
             raise
-        raise _unfinished(path) from error
+        raise _unfinished_error(path) from error
     return claimed_count < len(entries)
 
 
-def _move(path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline) -> int:
+def _move_batch(
+    path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline
+) -> int:
     """
     Convert one batch of old items. Return how many of them stay, since an old consumer has claimed them.
 
@@ -82,7 +93,7 @@ def _move(path: str, directory: str, entries: list[ItemName], client: Client, de
     claimed_count = 0
     while entries:
         if deadline.is_over:
-            raise _unfinished(path)
+            raise _unfinished_error(path)
         paths = [f"{source}/{entry.name}" for entry in entries]
         nodes = znodes.get_many(paths, client=client, timeout=deadline)
         unmoved_entries = []
@@ -101,8 +112,8 @@ def _move(path: str, directory: str, entries: list[ItemName], client: Client, de
         try:
             for target in {new_path.rpartition("/")[0] for _, new_path, _ in moves} - {source}:
                 znodes.create(target, client=client, timeout=deadline)
-            while next_moves := _fitting(moves):
-                if not znodes.transaction(partial(_write, next_moves), client=client, timeout=deadline):
+            while next_moves := _moves_that_fit(moves):
+                if not znodes.transaction(partial(_add_moves, next_moves), client=client, timeout=deadline):
                     break
                 del unmoved_entries[: len(next_moves)], moves[: len(next_moves)]
         except ConnectionLostError:  # the next read shows whether it was applied

@@ -23,9 +23,9 @@ from zkcoord.recipes._work_queue.items_async import ItemName, item_prefix, parse
 from zkcoord.znodes import Client, Deadline, Record
 
 #: The most items that are read and moved together.
-_BATCH = 64
+_MAX_BATCH_ITEMS = 64
 #: The most bytes of one transaction. A larger item is moved alone.
-_BATCH_BYTES = 256_000
+_MAX_TRANSACTION_BYTES = 256_000
 
 
 def parse_old(name: str) -> ItemName | None:
@@ -37,7 +37,7 @@ def parse_old(name: str) -> ItemName | None:
 async def begin_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
     """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
     old_data = Record(record.path, "work-queue").encode()
-    await _change_async(record, old_data, record.encode(converting=True), client, deadline)
+    await _replace_record_async(record, old_data, record.encode(converting=True), client, deadline)
 
 
 async def finish_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
@@ -45,10 +45,10 @@ async def finish_conversion_async(record: Record, client: Client, deadline: Dead
     for directory in ("items", "dead"):
         names = await znodes.children_async(f"{record.path}/{directory}", client=client, timeout=deadline)
         await move_old_async(record.path, directory, names or (), client, deadline)
-    await _change_async(record, record.encode(converting=True), record.encode(), client, deadline)
+    await _replace_record_async(record, record.encode(converting=True), record.encode(), client, deadline)
 
 
-async def _change_async(
+async def _replace_record_async(
     record: Record, old_data: bytes, new_data: bytes, client: Client, deadline: Deadline
 ) -> None:
     """Replace the record's data by `new_data`, if it equals `old_data` apart from whitespace."""
@@ -56,7 +56,7 @@ async def _change_async(
         if b"".join(node.data.split()) != old_data:
             return
         if deadline.is_over:
-            raise _unfinished(record.path)
+            raise _unfinished_error(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
             await znodes.replace_async(record.path, node, new_data, client=client, timeout=deadline)
 
@@ -73,18 +73,18 @@ async def move_old_async(
     entries = sorted(entry for name in names if (entry := parse_old(name)))
     claimed_count = 0
     try:
-        for start in range(0, len(entries), _BATCH):
-            claimed_count += await _move_async(
-                path, directory, entries[start : start + _BATCH], client, deadline
+        for start in range(0, len(entries), _MAX_BATCH_ITEMS):
+            claimed_count += await _move_batch_async(
+                path, directory, entries[start : start + _MAX_BATCH_ITEMS], client, deadline
             )
     except ConnectionLostError as error:
         if error.is_passing_refusal:
             raise
-        raise _unfinished(path) from error
+        raise _unfinished_error(path) from error
     return claimed_count < len(entries)
 
 
-async def _move_async(
+async def _move_batch_async(
     path: str, directory: str, entries: list[ItemName], client: Client, deadline: Deadline
 ) -> int:
     """
@@ -96,7 +96,7 @@ async def _move_async(
     claimed_count = 0
     while entries:
         if deadline.is_over:
-            raise _unfinished(path)
+            raise _unfinished_error(path)
         paths = [f"{source}/{entry.name}" for entry in entries]
         nodes = await znodes.get_many_async(paths, client=client, timeout=deadline)
         unmoved_entries = []
@@ -115,9 +115,9 @@ async def _move_async(
         try:
             for target in {new_path.rpartition("/")[0] for _, new_path, _ in moves} - {source}:
                 await znodes.create_async(target, client=client, timeout=deadline)
-            while next_moves := _fitting(moves):
+            while next_moves := _moves_that_fit(moves):
                 if not await znodes.transaction_async(
-                    partial(_write, next_moves), client=client, timeout=deadline
+                    partial(_add_moves, next_moves), client=client, timeout=deadline
                 ):
                     break
                 del unmoved_entries[: len(next_moves)], moves[: len(next_moves)]
@@ -128,7 +128,7 @@ async def _move_async(
     return claimed_count
 
 
-def _fitting(moves: list[tuple[str, str, znodes.Znode]]) -> list[tuple[str, str, znodes.Znode]]:
+def _moves_that_fit(moves: list[tuple[str, str, znodes.Znode]]) -> list[tuple[str, str, znodes.Znode]]:
     """
     Return the first moves that fit into one transaction: at least one, if there is any.
 
@@ -137,19 +137,19 @@ def _fitting(moves: list[tuple[str, str, znodes.Znode]]) -> list[tuple[str, str,
     size = 0
     for index, (old_path, new_path, node) in enumerate(moves):
         size += len(old_path) + len(new_path) + len(node.data)
-        if index and size > _BATCH_BYTES:
+        if index and size > _MAX_TRANSACTION_BYTES:
             return moves[:index]
     return moves[:]
 
 
-def _write(moves: list[tuple[str, str, znodes.Znode]], writes: Any) -> None:
+def _add_moves(moves: list[tuple[str, str, znodes.Znode]], writes: Any) -> None:
     """Add the moves to the transaction `writes`: each deletes an old item, and creates its successor."""
     for old_path, new_path, node in moves:
         writes.delete(old_path, node.stat.version)
         writes.create(new_path, node.data, sequence=True)
 
 
-def _unfinished(path: str) -> ConnectionLostError:
+def _unfinished_error(path: str) -> ConnectionLostError:
     """Return the error for a conversion that has reached its deadline."""
     return ConnectionLostError(
         f"the timeout expired while the items of an earlier release in {path} were converted: the next call continues"

@@ -30,11 +30,11 @@ from zkcoord.recipes._work_queue.claims import ClaimManager, ItemClaim
 from zkcoord.recipes._work_queue.finder import ItemFinder
 from zkcoord.recipes._work_queue.idle_pools import IdlePoolQueue
 from zkcoord.recipes._work_queue.layout import QueueLayout
-from zkcoord.recipes._work_queue.pool_async import HURRY_S as HURRY_S
-from zkcoord.recipes._work_queue.pool_async import OWN_LOOK_S as OWN_LOOK_S
-from zkcoord.recipes._work_queue.pool_async import STOP_LOOK_S as STOP_LOOK_S
+from zkcoord.recipes._work_queue.pool_async import CANCEL_GRACE_S as CANCEL_GRACE_S
+from zkcoord.recipes._work_queue.pool_async import POLL_RANGE_S as POLL_RANGE_S
+from zkcoord.recipes._work_queue.pool_async import STOP_POLL_S as STOP_POLL_S
 from zkcoord.recipes._work_queue.pool_async import AsyncConsumerPool as AsyncConsumerPool
-from zkcoord.recipes._work_queue.pool_async import _call, _calling_worker, _must_not_wait
+from zkcoord.recipes._work_queue.pool_async import _calling_worker, _current_call, _must_not_wait
 from zkcoord.recipes._work_queue.pool_async import log as log
 from zkcoord.recipes._work_queue.shared_reads import Claimer, ClaimerQueue
 from zkcoord.recipes._work_queue.worker import PoolWorker
@@ -72,8 +72,8 @@ class ConsumerPool:
         # The threads of the workers, and the thread that waits for a permit.
         self._spawned: list[Any] = []
         self._workers: set[PoolWorker] = set()
-        self._idle = ClaimerQueue()
-        self._line = IdlePoolQueue(layout, name, self._idle.wake)
+        self._idle_claimers = ClaimerQueue()
+        self._idle_pool_queue = IdlePoolQueue(layout, name, self._idle_claimers.wake)
         self._retries = RetryPolicy(log, "queue", layout.path)
 
     def run(self, function: Callable[[Item], object], count: int) -> None:
@@ -92,7 +92,7 @@ class ConsumerPool:
         """
         try:
             self._finder.listeners.add(self._on_change)
-            self._spawned.append(spawn(self._stand_in_line))
+            self._spawned.append(spawn(self._queue_while_idle))
             while len(self._spawned) <= count and not self._stopped.is_set():
                 self._spawned.append(spawn(self._work, function))
             self._stopped.wait()
@@ -109,10 +109,10 @@ class ConsumerPool:
         """Make the workers begin no more items. Safe from any thread; does not wait."""
         self._stopped.set()
         self._finder.listeners.discard(self._on_change)
-        self._idle.wake_all()
-        self._line.stop()
+        self._idle_claimers.wake_all()
+        self._idle_pool_queue.stop()
 
-    def _end(self, error: BaseException) -> None:
+    def _stop_with_error(self, error: BaseException) -> None:
         """
         Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an
         `Exception`.
@@ -135,8 +135,8 @@ class ConsumerPool:
         try:
             if caller is not None:
                 caller.is_stopping = True
-            while (other_workers := self._others()) and not deadline.is_over:
-                Event().wait(deadline.within(STOP_LOOK_S))
+            while (other_workers := self._other_workers()) and not deadline.is_over:
+                Event().wait(deadline.within(STOP_POLL_S))
             has_ended = not any(worker.claimed for worker in other_workers)
             if not has_ended:
                 self._claims.mark_pooled_handed_back()
@@ -145,7 +145,7 @@ class ConsumerPool:
             if caller is not None:
                 caller.is_stopping = False
 
-    def _others(self) -> list[PoolWorker]:
+    def _other_workers(self) -> list[PoolWorker]:
         """
         Return the workers that the caller can wait for.
 
@@ -162,8 +162,8 @@ class ConsumerPool:
         """Wait until the workers and the wait for a permit have ended, or `timeout_s` has passed."""
         deadline = Deadline(timeout_s)
         while self._is_alive() and not deadline.is_over:
-            self._line.cancel()
-            Event().wait(STOP_LOOK_S)
+            self._idle_pool_queue.cancel()
+            Event().wait(STOP_POLL_S)
 
     def _is_alive(self) -> bool:
         """Return whether a worker, or the wait for a permit, still runs."""
@@ -186,61 +186,61 @@ class ConsumerPool:
 
     def _on_change(self) -> None:
         """Wake the first idle worker after a change of the queue, if this pool is one of those that watch it."""
-        if self._line.is_watching:
-            self._idle.wake()
+        if self._idle_pool_queue.is_watching:
+            self._idle_claimers.wake()
 
-    def _stand_in_line(self) -> None:
+    def _queue_while_idle(self) -> None:
         """Wait for a permit of the idle pools' semaphore whenever a worker is idle, until the pool is stopped."""
         name_current(f"zkcoord-idle {self._path}")
-        self._line.queue_while_idle()
+        self._idle_pool_queue.queue_while_idle()
 
     def _work(self, function: Callable[[Item], object]) -> None:
         """Run one worker: claim and process items until the pool is stopped. An error stops the pool."""
         name_current(f"zkcoord-worker {self._path}")
-        worker = PoolWorker(self._path, function, self._stopped, self._end)
+        worker = PoolWorker(self._path, function, self._stopped, self._stop_with_error)
         try:
             self._workers.add(worker)
             is_new = True
             # A function may have forked, and returned in the child.
             while os.getpid() == self._pid and not self._stopped.is_set():
                 try:
-                    if claimed := self._next(is_new):
+                    if claimed := self._claim_next(is_new):
                         is_new = False
-                        self._do(worker, claimed)
+                        self._process_claim(worker, claimed)
                 except BaseException as error:
                     if not signals.forward_to_main_greenlet(error):
-                        self._end(error)
+                        self._stop_with_error(error)
         finally:
             self._workers.discard(worker)
 
-    def _do(self, worker: PoolWorker, claimed: ItemClaim) -> None:
+    def _process_claim(self, worker: PoolWorker, claimed: ItemClaim) -> None:
         """Let a worker process a claimed item. Hand the item back if its claim has not ended by then."""
         item = self._item_of(claimed)
         try:
             worker.claimed = claimed
-            _call.set((worker, claimed.claim_data))
+            _current_call.set((worker, claimed.claim_data))
             call_isolated(worker.process_item, item)
         finally:
             self._claims.hand_back_if_open(claimed, Deadline(DEFAULT_TIMEOUT_S))
             worker.claimed = None
 
-    def _next(self, is_new: bool) -> ItemClaim | None:
+    def _claim_next(self, is_new: bool) -> ItemClaim | None:
         """
         Wait for an item, and claim it. Return None once the pool is stopped.
 
         Errors that may pass are retried. `is_new` says that the worker has had no item yet.
         """
-        claimer = Claimer(self._idle, self._stopped)
+        claimer = Claimer(self._idle_claimers, self._stopped)
         began = clock.now()
         try:
             claimer.join()
-            if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
+            if is_new and not (self._idle_claimers.is_first(claimer) or self._stopped.is_set()):
                 claimer.woken.wait()  # one worker connects and creates the queue for all
             while True:
                 claimer.join()
                 try:
-                    if claimed := self._look_or_rest(claimer, began):
-                        self._line.on_worker_busy(claimer)
+                    if claimed := self._claim_or_sleep(claimer, began):
+                        self._idle_pool_queue.on_worker_busy(claimer)
                         return claimed
                 except ZkCoordError as error:
                     if self._stopped.is_set():
@@ -251,7 +251,7 @@ class ConsumerPool:
         finally:
             claimer.leave()
 
-    def _look_or_rest(self, claimer: Claimer, began: float) -> ItemClaim | None:
+    def _claim_or_sleep(self, claimer: Claimer, began: float) -> ItemClaim | None:
         """
         Claim a free item. If there is none, sleep until it is time to search again, and return None.
 
@@ -267,15 +267,15 @@ class ConsumerPool:
         if claimed is not None:
             self._retries.record_success()
             return claimed
-        self._line.on_worker_idle(claimer)
+        self._idle_pool_queue.on_worker_idle(claimer)
         wait_s = None
-        if self._idle.is_first(claimer):
+        if self._idle_claimers.is_first(claimer):
             if not finder.may_have_item():  # otherwise the server may be refusing its claim just now
                 self._retries.record_success()
             wait_s = (
                 finder.next_check_in_s(searched_at)
-                if self._line.is_watching
-                else random.SystemRandom().uniform(*OWN_LOOK_S)
+                if self._idle_pool_queue.is_watching
+                else random.SystemRandom().uniform(*POLL_RANGE_S)
             )
         claimer.woken.wait(wait_s)
         return None

@@ -39,20 +39,20 @@ log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 
 #: The range of seconds between two polls of a pool without a permit. It is random, so that pools do not poll
 #: together.
-OWN_LOOK_S = 3.0, 7.0
+POLL_RANGE_S = 3.0, 7.0
 
 #: Seconds between two checks whether the workers have ended.
-STOP_LOOK_S = 0.01
+STOP_POLL_S = 0.01
 #: Seconds to wait for cancelled workers to hand their items back.
-HURRY_S = 1.0
+CANCEL_GRACE_S = 1.0
 
 #: Within a call of the user's function: its worker, and the unique data of its item's claim.
-_call: ContextVar[tuple[Any, bytes]] = ContextVar("zkcoord_queue_call", default=(None, b""))
+_current_call: ContextVar[tuple[Any, bytes]] = ContextVar("zkcoord_queue_call", default=(None, b""))
 
 
 def _calling_worker() -> Any:
     """Return the worker whose function is the caller. None in a task that has outlived the call that created it."""
-    worker, claim_data = _call.get()
+    worker, claim_data = _current_call.get()
     claimed = worker and worker.claimed
     return worker if claimed and claimed.claim_data is claim_data else None
 
@@ -93,8 +93,8 @@ class AsyncConsumerPool:
         # The tasks of the workers, and the task that waits for a permit.
         self._spawned: list[Any] = []
         self._workers: set[AsyncPoolWorker] = set()
-        self._idle = AsyncClaimerQueue()
-        self._line = AsyncIdlePoolQueue(layout, name, self._idle.wake)
+        self._idle_claimers = AsyncClaimerQueue()
+        self._idle_pool_queue = AsyncIdlePoolQueue(layout, name, self._idle_claimers.wake)
         self._retries = RetryPolicy(log, "queue", layout.path)
 
     async def run(self, function: Callable[[AsyncItem], object], count: int) -> None:
@@ -113,7 +113,7 @@ class AsyncConsumerPool:
         """
         try:
             self._finder.listeners.add(self._on_change)
-            self._spawned.append(spawn(self._stand_in_line))
+            self._spawned.append(spawn(self._queue_while_idle))
             while len(self._spawned) <= count and not self._stopped.is_set():
                 self._spawned.append(spawn(self._work, function))
             await self._stopped.wait()
@@ -130,10 +130,10 @@ class AsyncConsumerPool:
         """Make the workers begin no more items. Safe from any thread; does not wait."""
         self._stopped.set()
         self._finder.listeners.discard(self._on_change)
-        self._idle.wake_all()
-        self._line.stop()
+        self._idle_claimers.wake_all()
+        self._idle_pool_queue.stop()
 
-    def _end(self, error: BaseException) -> None:
+    def _stop_with_error(self, error: BaseException) -> None:
         """
         Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an
         `Exception`.
@@ -156,8 +156,8 @@ class AsyncConsumerPool:
         try:
             if caller is not None:
                 caller.is_stopping = True
-            while (other_workers := self._others()) and not deadline.is_over:
-                await AsyncEvent().wait(deadline.within(STOP_LOOK_S))
+            while (other_workers := self._other_workers()) and not deadline.is_over:
+                await AsyncEvent().wait(deadline.within(STOP_POLL_S))
             has_ended = not any(worker.claimed for worker in other_workers)
             if not has_ended:
                 self._claims.mark_pooled_handed_back()
@@ -166,7 +166,7 @@ class AsyncConsumerPool:
             if caller is not None:
                 caller.is_stopping = False
 
-    def _others(self) -> list[AsyncPoolWorker]:
+    def _other_workers(self) -> list[AsyncPoolWorker]:
         """
         Return the workers that the caller can wait for.
 
@@ -183,15 +183,15 @@ class AsyncConsumerPool:
 
         def cancel(self) -> None:
             """Cancel the running functions, apart from the caller's. From any thread."""
-            for worker in self._others():
+            for worker in self._other_workers():
                 worker.cancel()
 
     async def _join(self, timeout_s: float | None = None) -> None:
         """Wait until the workers and the wait for a permit have ended, or `timeout_s` has passed."""
         deadline = Deadline(timeout_s)
         while self._is_alive() and not deadline.is_over:
-            self._line.cancel()
-            await AsyncEvent().wait(STOP_LOOK_S)
+            self._idle_pool_queue.cancel()
+            await AsyncEvent().wait(STOP_POLL_S)
 
     def _is_alive(self) -> bool:
         """Return whether a worker, or the wait for a permit, still runs."""
@@ -213,68 +213,68 @@ class AsyncConsumerPool:
             self._claims.mark_pooled_handed_back()
             if ASYNC and not isinstance(sys.exception(), GeneratorExit):
                 self.cancel()
-                await self._join(HURRY_S)
+                await self._join(CANCEL_GRACE_S)
             raise
 
     # --- the idle pools' semaphore, and the workers
 
     def _on_change(self) -> None:
         """Wake the first idle worker after a change of the queue, if this pool is one of those that watch it."""
-        if self._line.is_watching:
-            self._idle.wake()
+        if self._idle_pool_queue.is_watching:
+            self._idle_claimers.wake()
 
-    async def _stand_in_line(self) -> None:
+    async def _queue_while_idle(self) -> None:
         """Wait for a permit of the idle pools' semaphore whenever a worker is idle, until the pool is stopped."""
         name_current(f"zkcoord-idle {self._path}")
-        await self._line.queue_while_idle()
+        await self._idle_pool_queue.queue_while_idle()
 
     async def _work(self, function: Callable[[AsyncItem], object]) -> None:
         """Run one worker: claim and process items until the pool is stopped. An error stops the pool."""
         name_current(f"zkcoord-worker {self._path}")
-        worker = AsyncPoolWorker(self._path, function, self._stopped, self._end)
+        worker = AsyncPoolWorker(self._path, function, self._stopped, self._stop_with_error)
         try:
             self._workers.add(worker)
             is_new = True
             # A function may have forked, and returned in the child.
             while os.getpid() == self._pid and not self._stopped.is_set():
                 try:
-                    if claimed := await self._next(is_new):
+                    if claimed := await self._claim_next(is_new):
                         is_new = False
-                        await self._do(worker, claimed)
+                        await self._process_claim(worker, claimed)
                 except BaseException as error:
                     if not signals.forward_to_main_greenlet(error):
-                        self._end(error)
+                        self._stop_with_error(error)
         finally:
             self._workers.discard(worker)
 
-    async def _do(self, worker: AsyncPoolWorker, claimed: ItemClaim) -> None:
+    async def _process_claim(self, worker: AsyncPoolWorker, claimed: ItemClaim) -> None:
         """Let a worker process a claimed item. Hand the item back if its claim has not ended by then."""
         item = self._item_of(claimed)
         try:
             worker.claimed = claimed
-            _call.set((worker, claimed.claim_data))
+            _current_call.set((worker, claimed.claim_data))
             await call_isolated(worker.process_item, item)
         finally:
             await self._claims.hand_back_if_open(claimed, Deadline(DEFAULT_TIMEOUT_S))
             worker.claimed = None
 
-    async def _next(self, is_new: bool) -> ItemClaim | None:
+    async def _claim_next(self, is_new: bool) -> ItemClaim | None:
         """
         Wait for an item, and claim it. Return None once the pool is stopped.
 
         Errors that may pass are retried. `is_new` says that the worker has had no item yet.
         """
-        claimer = AsyncClaimer(self._idle, self._stopped)
+        claimer = AsyncClaimer(self._idle_claimers, self._stopped)
         began = clock.now()
         try:
             claimer.join()
-            if is_new and not (self._idle.is_first(claimer) or self._stopped.is_set()):
+            if is_new and not (self._idle_claimers.is_first(claimer) or self._stopped.is_set()):
                 await claimer.woken.wait()  # one worker connects and creates the queue for all
             while True:
                 claimer.join()
                 try:
-                    if claimed := await self._look_or_rest(claimer, began):
-                        self._line.on_worker_busy(claimer)
+                    if claimed := await self._claim_or_sleep(claimer, began):
+                        self._idle_pool_queue.on_worker_busy(claimer)
                         return claimed
                 except ZkCoordError as error:
                     if self._stopped.is_set():
@@ -285,7 +285,7 @@ class AsyncConsumerPool:
         finally:
             claimer.leave()
 
-    async def _look_or_rest(self, claimer: AsyncClaimer, began: float) -> ItemClaim | None:
+    async def _claim_or_sleep(self, claimer: AsyncClaimer, began: float) -> ItemClaim | None:
         """
         Claim a free item. If there is none, sleep until it is time to search again, and return None.
 
@@ -301,15 +301,15 @@ class AsyncConsumerPool:
         if claimed is not None:
             self._retries.record_success()
             return claimed
-        self._line.on_worker_idle(claimer)
+        self._idle_pool_queue.on_worker_idle(claimer)
         wait_s = None
-        if self._idle.is_first(claimer):
+        if self._idle_claimers.is_first(claimer):
             if not finder.may_have_item():  # otherwise the server may be refusing its claim just now
                 self._retries.record_success()
             wait_s = (
                 finder.next_check_in_s(searched_at)
-                if self._line.is_watching
-                else random.SystemRandom().uniform(*OWN_LOOK_S)
+                if self._idle_pool_queue.is_watching
+                else random.SystemRandom().uniform(*POLL_RANGE_S)
             )
         await claimer.woken.wait(wait_s)
         return None

@@ -15,8 +15,8 @@ from typing import Any
 
 from zkcoord import Coordinator
 from zkcoord._runtime.threads import current
-from zkcoord.recipes._work_queue.shared_reads_async import HUNG_ELSEWHERE_S as HUNG_ELSEWHERE_S
-from zkcoord.recipes._work_queue.shared_reads_async import HUNG_S as HUNG_S
+from zkcoord.recipes._work_queue.shared_reads_async import OTHER_GROUP_WAIT_S as OTHER_GROUP_WAIT_S
+from zkcoord.recipes._work_queue.shared_reads_async import SAME_GROUP_WAIT_S as SAME_GROUP_WAIT_S
 from zkcoord.recipes._work_queue.shared_reads_async import AsyncClaimer as AsyncClaimer
 from zkcoord.recipes._work_queue.shared_reads_async import AsyncClaimerQueue as AsyncClaimerQueue
 from zkcoord.recipes._work_queue.shared_reads_async import AsyncSharedRead as AsyncSharedRead
@@ -34,15 +34,16 @@ class _PendingRead:
 
     Attributes:
         ended: set when the caller has finished, or is taken to hang.
-        hung_elsewhere: after this deadline, other groups no longer wait for the caller.
-        hung: after this deadline, nobody waits for the caller. None until its own group begins to wait for it.
+        other_groups_deadline: after this deadline, other groups no longer wait for the caller.
+        own_group_deadline: after this deadline, nobody waits for the caller. None until its own group begins to wait
+            for it.
     """
 
     def __init__(self) -> None:
         self.group = _group()
         self.ended = Event()
-        self.hung_elsewhere = Deadline(HUNG_ELSEWHERE_S)
-        self.hung: Deadline | None = None
+        self.other_groups_deadline = Deadline(OTHER_GROUP_WAIT_S)
+        self.own_group_deadline: Deadline | None = None
 
 
 class SharedRead:
@@ -50,7 +51,7 @@ class SharedRead:
 
     def __init__(self) -> None:
         # The callers, oldest first. It is used as an ordered set.
-        self._turns: dict[_PendingRead, None] = {}
+        self._pending_reads: dict[_PendingRead, None] = {}
 
     def run(
         self,
@@ -68,20 +69,20 @@ class SharedRead:
         own_read = _PendingRead()
         deadline = Deadline.of(call_options.get("timeout"))
         try:
-            self._turns[own_read] = None
-            while (first_read := self._first_for(own_read)) is not own_read and is_needed():
+            self._pending_reads[own_read] = None
+            while (first_read := self._first_read_for(own_read)) is not own_read and is_needed():
                 if deadline.is_over:
                     raise Coordinator.of(call_options.get("client")).error_for()
                 self._wait_for(first_read, own_read, deadline)
             if is_needed():
                 read()
         finally:
-            self._end(own_read)
+            self._remove_read(own_read)
 
-    def _first_for(self, own_read: _PendingRead) -> _PendingRead:
+    def _first_read_for(self, own_read: _PendingRead) -> _PendingRead:
         """Return the oldest read that `own_read` must wait for; `own_read` itself if it can be sent now."""
-        for pending in list(self._turns):
-            if pending.group is own_read.group or not pending.hung_elsewhere.is_over:
+        for pending in list(self._pending_reads):
+            if pending.group is own_read.group or not pending.other_groups_deadline.is_over:
                 return pending
         return own_read
 
@@ -89,17 +90,17 @@ class SharedRead:
         """
         Wait until `first_read` has ended or seems to hang. Drop it if its own group has waited too long for it.
         """
-        hung_deadline = first_read.hung_elsewhere
+        hung_deadline = first_read.other_groups_deadline
         if first_read.group is own_read.group:
-            hung_deadline = first_read.hung or Deadline(HUNG_S)
-            first_read.hung = hung_deadline
+            hung_deadline = first_read.own_group_deadline or Deadline(SAME_GROUP_WAIT_S)
+            first_read.own_group_deadline = hung_deadline
         first_read.ended.wait(deadline.within(hung_deadline.remaining() or 0.0))
-        if first_read.hung is not None and first_read.hung.is_over:
-            self._end(first_read)
+        if first_read.own_group_deadline is not None and first_read.own_group_deadline.is_over:
+            self._remove_read(first_read)
 
-    def _end(self, pending: _PendingRead) -> None:
+    def _remove_read(self, pending: _PendingRead) -> None:
         """Remove a read from the pending ones, and wake the callers that wait for it."""
-        self._turns.pop(pending, None)
+        self._pending_reads.pop(pending, None)
         pending.ended.set()
 
 
@@ -113,26 +114,26 @@ class ClaimerQueue:
     """
 
     def __init__(self) -> None:
-        self._lines: dict[object, list[Claimer]] = {}
+        self._claimers_by_group: dict[object, list[Claimer]] = {}
 
     def add(self, claimer: Claimer) -> None:
-        self._lines.setdefault(claimer.group, []).append(claimer)
+        self._claimers_by_group.setdefault(claimer.group, []).append(claimer)
 
     def remove(self, claimer: Claimer) -> None:
-        queue = self._lines.get(claimer.group, [])
+        queue = self._claimers_by_group.get(claimer.group, [])
         with suppress(ValueError):
             queue.remove(claimer)
         # Keep the list of the group None, which many threads share: another thread may be joining it.
         if not queue and claimer.group is not None:
-            self._lines.pop(claimer.group, None)
+            self._claimers_by_group.pop(claimer.group, None)
 
     def is_first(self, claimer: Claimer) -> bool:
         """Return whether a claimer is the oldest of its group."""
-        return self._lines.get(claimer.group, [])[:1] == [claimer]
+        return self._claimers_by_group.get(claimer.group, [])[:1] == [claimer]
 
     def wake(self, count: int | None = 1) -> None:
         """Wake the first `count` claimers of each group; all with None. Safe from any thread."""
-        for queue in self._lines.copy().values():
+        for queue in self._claimers_by_group.copy().values():
             for claimer in queue[:count]:
                 claimer.woken.set()
 

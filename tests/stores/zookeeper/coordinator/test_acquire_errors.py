@@ -142,7 +142,7 @@ def test_a_refused_login_ends_a_command(command, auth, capsys):
 @pytest.mark.system
 @pytest.mark.parametrize("words", ["--wait 0", "--wait 0.1"])
 def test_wait_bounds_the_wait_for_a_server(words, monkeypatch):
-    monkeypatch.setattr("zkcoord.cli.run.loop._CONNECT_S", 0.1)
+    monkeypatch.setattr("zkcoord.cli.run.loop._MIN_CONNECT_TIMEOUT_S", 0.1)
     with EmbeddedServer() as server, server.faults.refuse():
         assert 69 == run(f"--hosts {server.hosts} --timeout 1h run {words} /a -- true".split())
 
@@ -179,7 +179,7 @@ def test_a_server_that_closes_new_connections_has_its_likely_causes_named(loop):
     "answer", [(0,), (-6,), (-112,), (-118,), (-124,), (0, 0)], ids="none -6 -112 -118 -124 expired".split()
 )
 def test_pauses_grow_whatever_the_server_answers(loop, answer, monkeypatch):
-    monkeypatch.setattr(admission, "_BRIEF_S", PATIENCE_S)
+    monkeypatch.setattr(admission, "_BRIEF_CONNECTION_S", PATIENCE_S)
     pauses = []
     with answering(*answer) as hosts, Coordinator(hosts) as client:
         client.client._stopped.wait = pauses.append
@@ -243,7 +243,7 @@ def test_a_client_that_cannot_work_lets_its_session_expire(kind, fault, caplog):
 
 @pytest.mark.timing
 def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tmp_path, monkeypatch):
-    def forget_slowly(transport, link, forget=Transport._forget):
+    def forget_slowly(transport, link, forget=Transport._close_link):
         forget(transport, link)
         time.sleep(0.3)  # the client tries to reconnect while the server is still stopping
 
@@ -256,7 +256,7 @@ def test_a_session_is_resumed_after_an_outage_in_which_nothing_has_renewed_it(tm
         before = one.session_id
         wait_until(lambda: one.admission.was_admitted)  # by a heartbeat; requests through kazoo do not count
         with monkeypatch.context() as patch:
-            patch.setattr(Transport, "_forget", forget_slowly)
+            patch.setattr(Transport, "_close_link", forget_slowly)
             server.stop()
         time.sleep(2.0)
         server.start()

@@ -112,7 +112,7 @@ def test_acquire_that_waits_for_a_server_ends_at_once_too(
 @pytest.mark.timing
 def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """They were lost if the process ended right after."""
-    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_TIMEOUT_S", PATIENCE_S)
     coordinator.connect()
     logged: list[str] = []
 
@@ -120,7 +120,7 @@ def test_close_waits_for_the_last_records(coordinator: Coordinator, monkeypatch:
         def emit(self, record: logging.LogRecord) -> None:
             with suppress(AssertionError):
                 wait_until(
-                    lambda: callbacks._records._under_way > 1, ROOM_S
+                    lambda: callbacks._records._unfinished_count > 1, ROOM_S
                 )  # until somebody waits for this record
             logged.append(record.getMessage())
 
@@ -353,13 +353,16 @@ def test_close_races_with_acquires(make_coordinator: MakeCoordinator, zk: KazooC
 def test_grant_that_is_made_during_a_close_is_lost(
     make_coordinator, make_client, zk, path, monkeypatch, is_borrowed
 ):
-    coordinator, win = Coordinator.of(make_client()) if is_borrowed else make_coordinator(), ZkAcquire._win
+    coordinator, win = (
+        Coordinator.of(make_client()) if is_borrowed else make_coordinator(),
+        ZkAcquire._register_hold,
+    )
 
     def close_first(acquire, outcome):
         in_thread(acquire.session.close, Stop(Cancelled("closed"))).result(PATIENCE_S)
         win(acquire, outcome)
 
-    monkeypatch.setattr(ZkAcquire, "_win", close_first)
+    monkeypatch.setattr(ZkAcquire, "_register_hold", close_first)
 
     assert "closed" == loss(ZkLock(path, client=coordinator).acquire())
     coordinator.close()

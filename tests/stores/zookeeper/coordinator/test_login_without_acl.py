@@ -111,7 +111,7 @@ def test_a_command_names_its_option(coordinator, hosts, capsys, command):
 
 
 def test_an_operator_breaks_a_lock_and_is_told_that_no_event_is_kept(hosts, zk, capsys, monkeypatch):
-    monkeypatch.setattr("zkcoord._runtime.settings._said", set())
+    monkeypatch.setattr("zkcoord._runtime.settings._logged_warnings", set())
     with Coordinator(hosts, acl=OPEN_ACL_UNSAFE) as holder:
         monkeypatch.setattr(holder.notes, "record", lambda *_, **__: None)  # its own event of the loss
         grant = ZkLock("/a", client=holder).acquire(timeout=PATIENCE_S)

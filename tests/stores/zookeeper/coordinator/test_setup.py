@@ -319,7 +319,7 @@ def test_client_that_has_seen_newer_data_is_told_what_to_do(
     with EmbeddedServer() as server, Coordinator(server.hosts) as coordinator:
         lock = ZkLock("/lock", client=coordinator)
         lock.acquire().release()
-        monkeypatch.setattr(service, "_SAID_AFTER_S", 0.0)
+        monkeypatch.setattr(service, "_OUTAGE_WARNING_AFTER_S", 0.0)
         server.stop()
         with (
             EmbeddedServer(server.port, data=tmp_path),

@@ -32,7 +32,7 @@ def export(monkeypatch):
             monkeypatch.setenv(f"ZKCOORD_{name}", value)
 
     monkeypatch.delenv("ZKCOORD_HOSTS", raising=False)
-    monkeypatch.setattr("zkcoord._runtime.settings._said", set())
+    monkeypatch.setattr("zkcoord._runtime.settings._logged_warnings", set())
     default.reset()
     yield set_all
     default.reset()

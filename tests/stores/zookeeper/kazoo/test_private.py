@@ -284,7 +284,7 @@ def test_watch_of_the_user_that_is_set_just_now_is_not_removed(
         client._data_watchers["/a"].add(print)
         return []
 
-    monkeypatch.setattr(session, "_under_way", answered_meanwhile)
+    monkeypatch.setattr(session, "_unanswered_requests", answered_meanwhile)
     monkeypatch.setattr(session, "send_requests", lambda *request: sent.append(request))
     session.add_watch("/a", fired, session.inbox)
     session.unwatch("/a", fired)

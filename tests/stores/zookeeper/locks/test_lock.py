@@ -794,7 +794,7 @@ def test_the_release_of_a_re_entry_wakes_who_waits_for_its_loss(coordinator: Coo
     with lock as outer:
         with lock as inner:
             waiting = in_thread(inner.lost.wait)
-            wait_until(lambda: bool(inner._ends))
+            wait_until(lambda: bool(inner._release_callbacks))
         assert not waiting.result(outer.remaining() / 2)
 
 
@@ -806,11 +806,11 @@ def test_a_dropped_re_entry_wakes_who_waits_for_its_loss(
     outer, inner = lock.acquire(), lock.acquire()
     inner.on_revoke(lambda grant: None)
     waiting = in_thread(inner.lost.wait)
-    wait_until(lambda: len(inner._ends) == 2)
+    wait_until(lambda: len(inner._release_callbacks) == 2)
     inner._release_without_waiting()
     assert not waiting.result(outer.remaining() / 2)
-    assert not inner._ends
-    assert not outer._hold._on_revoke
+    assert not inner._release_callbacks
+    assert not outer._hold._revoke_listeners
     outer.release()
 
 

@@ -121,7 +121,7 @@ def test_any_number_of_paused_waiters_is_passed_at_one_look(make_coordinator, co
         grant.release()
 
     session = coordinator.session()
-    session.inbox.put((lambda: session.stalled_waiter_check._look(0.0),))
+    session.inbox.put((lambda: session.stalled_waiter_check._check(0.0),))
 
     assert all(one.result(PATIENCE_S) for one in waiting[:2])
     assert not waiting[2].done()
@@ -136,7 +136,7 @@ def test_waiters_share_one_small_read_until_a_permit_may_be_theirs(
     ahead = [join(coordinator) for _ in range(3)]
     for _ in range(20):
         join(client)
-    wait_until(lambda: client.session().stalled_waiter_check._listed)
+    wait_until(lambda: client.session().stalled_waiter_check._last_lists)
     proxy.reset_counts()
 
     for grant, waiting in zip(held, ahead[:2], strict=False):

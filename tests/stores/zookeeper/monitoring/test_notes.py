@@ -152,13 +152,13 @@ def test_revoke_records_each_holder_and_looks_for_one_successor(
     grants = [lock(coordinator, f"worker {number}").acquire() for number in range(HOLDERS)]
     coordinator.session().service.on_loss = lambda *_, **__: None  # only the operator's events count here
     searches = []
-    real_search = kept.NotesWriter._next
+    real_search = kept.NotesWriter._next_holder
     real_write = kept.NotesWriter._write_event
-    monkeypatch.setattr(kept.NotesWriter, "_next", search)
+    monkeypatch.setattr(kept.NotesWriter, "_next_holder", search)
     monkeypatch.setattr(kept.NotesWriter, "_write_event", write_late)
 
     if caller == "command":
-        monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", 0.0)
+        monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_TIMEOUT_S", 0.0)
         ask("revoke", path, "--then-break", "--yes")
     else:
         operator = make_coordinator()
@@ -174,7 +174,7 @@ def test_revoke_records_each_holder_and_looks_for_one_successor(
 def test_break_of_the_last_reader_waits_for_its_event_and_names_the_writer(
     ask, path, coordinator, monkeypatch
 ):
-    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", 0.0)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_TIMEOUT_S", 0.0)
     grant = ZkReadWriteLock(path, client=coordinator).read.acquire()
     writer = ZkReadWriteLock(path, client=coordinator, owner="writer").write
     writing = in_thread(writer.acquire)
@@ -228,7 +228,7 @@ def test_events_that_may_not_be_read_are_told(hosts, zk, state, capsys):
 @pytest.fixture
 def patient(monkeypatch):
     """Let a coordinator take its time to write events when it is closed."""
-    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_S", PATIENCE_S)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.coordinator.coordinator._FLUSH_TIMEOUT_S", PATIENCE_S)
 
 
 def test_process_that_ends_with_its_loss_reports_it_first(

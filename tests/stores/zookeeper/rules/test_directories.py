@@ -1,6 +1,11 @@
 """Which directories a client creates in front of a member."""
 
-from zkcoord._stores.zookeeper.rules.directories import LASTING_S, MOST, TRUSTED_S, KnownDirectories
+from zkcoord._stores.zookeeper.rules.directories import (
+    LASTING_S,
+    MAX_DIRECTORIES,
+    TRUSTED_S,
+    KnownDirectories,
+)
 
 
 def test_only_levels_below_the_chroot_that_were_not_used_lately_are_doubted():
@@ -31,12 +36,12 @@ def test_a_directory_that_outlives_its_pauses_is_trusted_until_it_is_missed():
 def test_many_containers_are_forgotten_but_not_their_parent():
     known = KnownDirectories("")
     known.record_container("/a", 1)
-    for number in range(MOST):
+    for number in range(MAX_DIRECTORIES):
         known.record_container(f"/a/{number}", 2)
 
     assert not known.is_container("/a/0", 2)
     assert known.is_container("/a", 1)
-    assert known.is_container(f"/a/{MOST - 1}", 2)
+    assert known.is_container(f"/a/{MAX_DIRECTORIES - 1}", 2)
 
 
 def test_a_persistent_znode_keeps_only_the_containers_above_it():
@@ -50,11 +55,11 @@ def test_a_persistent_znode_keeps_only_the_containers_above_it():
 
 def test_memory_is_bounded():
     known = KnownDirectories("")
-    for number in range(MOST + 1):
+    for number in range(MAX_DIRECTORIES + 1):
         known.record_use(f"/{number}", 0)
 
     assert known.possibly_missing("/0", 0)
-    assert not known.possibly_missing(f"/{MOST}", 0)
+    assert not known.possibly_missing(f"/{MAX_DIRECTORIES}", 0)
 
 
 def test_only_a_later_znode_replaces_a_container():

@@ -21,6 +21,6 @@ def test_a_recovery_catches_up_with_the_majority() -> None:
     acquire = ZkAcquire(session, SimpleQueue(), ZkLock("/a")._spec, current_thread_owner(), (), None)
     acquire._contender = SimpleNamespace()  # type: ignore[assignment]
 
-    assert acquire._carry_out([m.SyncWithLeader()]) is None
+    assert acquire._run_commands([m.SyncWithLeader()]) is None
 
     assert [protocol.MULTI] == [operation for operation, *_ in asked]

@@ -83,7 +83,7 @@ def test_a_recipe_that_needs_no_lasting_data_works_in_a_container(coordinator, c
 @pytest.mark.parametrize("has_guesses", [True, False])
 def test_parents_below_a_chroot_are_known(make_coordinator, hosts, root, monkeypatch, has_guesses):
     if not has_guesses:
-        monkeypatch.setattr(QueueRequests, "_guesses", lambda _: [])
+        monkeypatch.setattr(QueueRequests, "_directory_creates", lambda _: [])
     client = make_coordinator(hosts + root)
     with ZkMultiLock(["/a/lock", "/b/lock"], client=client, timeout=PATIENCE_S) as grant:
         assert 1 == znodes.set("/", DATA, client=client)

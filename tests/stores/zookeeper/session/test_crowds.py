@@ -70,7 +70,9 @@ def test_a_heartbeat_does_not_wait_for_a_caller_that_is_sending(coordinator, pat
     session._send = slow_send
     slow = in_thread(use, coordinator, path, name="slow")
     try:
-        wait_until(lambda: any(call[0] is session.inbox for call in list(session._calls.values())), 10)
+        wait_until(
+            lambda: any(call[0] is session.inbox for call in list(session._pending_requests.values())), 10
+        )
         served = threading.Event()
         session.inbox.put((served.set,))
         assert served.wait(10)
@@ -85,7 +87,7 @@ def test_heartbeats_go_on_while_callers_keep_the_service_thread_busy(coordinator
         session, is_over = coordinator.session(), threading.Event()
 
         def more(*_):
-            if not is_over.wait(service._WORK_S / 10):
+            if not is_over.wait(service._MAX_WORK_S / 10):
                 session.inbox.put((more,))
 
         more()

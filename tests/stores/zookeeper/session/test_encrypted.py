@@ -114,12 +114,12 @@ def test_a_finalizer_may_send_anywhere_within_a_send_or_read(client, proxy, path
 @pytest.mark.timing
 def test_a_loop_reads_many_records_in_one_iteration(run, client, monkeypatch):
     """Otherwise a busy loop falls behind, and sees the replies to heartbeats too late."""
-    monkeypatch.setattr(reader, "LOOP_S", PATIENCE_S)
+    monkeypatch.setattr(reader, "LOOP_READ_S", PATIENCE_S)
     session, mailbox, replies = client.session(), SimpleQueue(), 100
 
     async def count_iterations():
         session.read_on_loop(asyncio.get_running_loop())
-        wait_until(lambda: session._listening is session._loops_epoll)
+        wait_until(lambda: session._active_epoll is session._loops_epoll)
         for _ in range(replies):
             session.send_requests(
                 mailbox, [(Op.GET_ACL, protocol.pack_text("/"), protocol.ignore_reply, None)]
@@ -140,7 +140,7 @@ def test_a_loop_reads_many_records_in_one_iteration(run, client, monkeypatch):
 
 def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client, proxy, path, monkeypatch):
     """Plays CPython's issue 148594, which only some builds have."""
-    monkeypatch.setattr(reader, "LOOP_S", PATIENCE_S)
+    monkeypatch.setattr(reader, "LOOP_READ_S", PATIENCE_S)
     session = client.session()
 
     def recv_into(*arguments):
@@ -153,7 +153,7 @@ def test_a_loop_whose_thread_has_a_stale_error_keeps_the_connection(run, client,
 
     async def work():
         session.read_on_loop(asyncio.get_running_loop())
-        wait_until(lambda: session._listening is session._loops_epoll)
+        wait_until(lambda: session._active_epoll is session._loops_epoll)
         for _ in range(5):
             async with AsyncZkLock(path, client=client):
                 pass

@@ -19,8 +19,8 @@ from zkcoord._runtime.clock import now
 from zkcoord._stores.zookeeper.session.connection import SessionConnection
 from zkcoord._stores.zookeeper.session.join_limit import (
     LONG_QUEUE,
+    MAX_JOINING_TASKS,
     MAX_JOINING_THREADS,
-    MOST_JOINING,
     LocalContenders,
 )
 from zkcoord._stores.zookeeper.session.stalled_waiters import StalledWaiterCheck
@@ -93,8 +93,8 @@ def test_members_of_unanswered_creates_are_sought_together(acquire_of, client, p
         async with await acquire_of(0)():
             before = proxy.listings
             with proxy.hold_reply(Op.CREATE2):
-                crowd = start(acquire_of, MOST_JOINING)
-                await until(lambda: 1 + MOST_JOINING == len(zk.get_children(path)))
+                crowd = start(acquire_of, MAX_JOINING_TASKS)
+                await until(lambda: 1 + MAX_JOINING_TASKS == len(zk.get_children(path)))
                 for task in crowd:
                     task.cancel()
                 await until(lambda: not client.session().state.acquires)
@@ -180,8 +180,8 @@ def test_waiters_may_leave_while_the_lookout_reads_their_table():
     lookout = StalledWaiterCheck(None, tables, None)
     gc.callbacks.append(leave := lambda *_: tables.waiters_relying_on_predecessor.popitem())
     try:
-        lookout._surveyed("/s", 4, 0, 0, bytes(4), 0)
+        lookout._on_children("/s", 4, 0, 0, bytes(4), 0)
     finally:
         gc.callbacks.remove(leave)
 
-    assert "/s" in lookout._listed
+    assert "/s" in lookout._last_lists

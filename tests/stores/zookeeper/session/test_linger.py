@@ -88,7 +88,7 @@ def test_who_was_there_already_gets_it_after_the_use(hold: holds.Hold, client: C
 
 @pytest.mark.parametrize("how", ["watch", "revoke"])
 def test_who_comes_gets_it_at_once_or_after_the_use(kept: Lingerer, hold: holds.Hold, how: str) -> None:
-    come = kept if how == "watch" else next(iter(hold._on_revoke.values()))
+    come = kept if how == "watch" else next(iter(hold._revoke_listeners.values()))
     use: Any = SimpleNamespace()
     assert hold.add_grant(use, [hold])
     come()
@@ -123,7 +123,7 @@ def test_of_two_threads_that_keep_it_one_does(kept: Lingerer, hold: holds.Hold) 
 def test_it_says_so_when_it_rests_for_long_and_takes_that_back(
     kept: Lingerer, hold: holds.Hold, client: Client, clock: FakeClock, is_ended: bool
 ) -> None:
-    clock.now += _lingering.SHOWN_AFTER_S
+    clock.now += _lingering.MARK_UNUSED_AFTER_S
     kept.end_if_expired(clock.now)
     client.answer((b'{"v":1}', ZnodeStat(*[0] * 4, 3, *[0] * 6)))
     assert (NODE.path, 3) == client.asked[-1][::2]
@@ -140,7 +140,7 @@ def test_it_says_so_when_it_rests_for_long_and_takes_that_back(
 def test_it_leaves_alone_what_somebody_else_has_written(
     kept: Lingerer, client: Client, clock: FakeClock
 ) -> None:
-    clock.now += _lingering.SHOWN_AFTER_S
+    clock.now += _lingering.MARK_UNUSED_AFTER_S
     kept.end_if_expired(clock.now)
     asked = len(client.asked)
     client.answer((b"written by somebody", ZnodeStat(*[0] * 11)))

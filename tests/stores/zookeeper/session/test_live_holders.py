@@ -13,14 +13,14 @@ def hold(client):
 
 def contend(grant, client):
     from zkcoord._stores.zookeeper.session.predecessor import PredecessorWatcher
-    looked, has_judged = PredecessorWatcher._looked, threading.Event()
+    looked, has_judged = PredecessorWatcher._on_watch_reply, threading.Event()
 
     def look(*arguments):
         if event := looked(*arguments):
             has_judged.set()
         return event
 
-    PredecessorWatcher._looked = look
+    PredecessorWatcher._on_watch_reply = look
     logging.getLogger("zkcoord.acquire").addHandler(said := logging.handlers.BufferingHandler(100))
     waiter = zkcoord.ZkLock(ROOT + "/a", client=client, owner="second", timeout=30)
     (thread := threading.Thread(target=lambda: waiter.acquire().release())).start()

@@ -20,7 +20,7 @@ SESSION_S = 6.0
 @pytest.fixture(params=["plain", "tls", "borrowed", "no epoll"])
 def client(request, make_coordinator, make_client, proxy, monkeypatch):
     # On a busy machine, a pause between two tasks would otherwise end the loop's turn by chance.
-    monkeypatch.setattr("zkcoord._stores.zookeeper.session.reader.LOOP_S", 0.1)
+    monkeypatch.setattr("zkcoord._stores.zookeeper.session.reader.LOOP_READ_S", 0.1)
     if request.param == "borrowed":
         return make_coordinator(kazoo=make_client(timeout=SESSION_S))
     if request.param == "no epoll":

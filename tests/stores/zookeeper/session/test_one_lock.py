@@ -21,7 +21,7 @@ def lock() -> Iterator[ZkLock]:
 def test_thread_that_reads_its_own_replies_leaves_the_listening_of_others_as_it_is(lock: ZkLock) -> None:
     """Each change of it is a system call, and a lock made four."""
     session: Any = lock._coordinator().session()
-    session._epoll = session._listening = epoll = Mock(wraps=session._epoll)
+    session._epoll = session._active_epoll = epoll = Mock(wraps=session._epoll)
     changes = []
     for _ in range(100):
         before = epoll.modify.call_count

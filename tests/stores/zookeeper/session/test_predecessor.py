@@ -59,4 +59,4 @@ def test_a_lock_that_only_lingers_is_not_held_elsewhere(
         session=None, directories=["/app/a"], acquire=SimpleNamespace(owner=owner), spec=spec
     )
 
-    assert (None if is_idle else hold) is predecessor._held_elsewhere(acquire, 0)
+    assert (None if is_idle else hold) is predecessor._hold_through_other_client(acquire, 0)

@@ -56,7 +56,7 @@ def waiting(client):
 
 def is_quiet(client):
     """Whether each waiter has its list."""
-    is_decided = all(one._contender._places[0].decision for one in acquires(client))
+    is_decided = all(one._contender._queues[0].decision for one in acquires(client))
     return is_decided and client.session().oldest_sent() is None
 
 
@@ -205,7 +205,9 @@ def test_permits_are_never_exceeded_under_random_faults(client, other, proxy, zk
 
 @pytest.mark.usefixtures("no_lookout")
 def test_an_event_during_the_first_waiters_list_costs_no_wake_up(client, other, proxy, zk, path, monkeypatch):
-    monkeypatch.setattr(queue_caches, "_MISSES", 10**6)  # else most waiters would send their own list
+    monkeypatch.setattr(
+        queue_caches, "_MISSES_BEFORE_BYPASS", 10**6
+    )  # else most waiters would send their own list
     limit = LONG_QUEUE // 2  # too many to watch one by one
     holders = [ZkSemaphore(path, permits=limit, client=other).acquire() for _ in range(limit)]
     watches, key = client.session().watches, children_key(path)

@@ -110,7 +110,7 @@ def test_the_connections_thread_is_woken_once_its_message_is_there() -> None:
     woken_with = []
     reader._wakeup.close()
     reader._wakeup = SimpleNamespace(write=lambda _: woken_with.append(reader.kazoo_replies.qsize()))  # type: ignore[assignment]
-    reader._calls = dict.fromkeys((1, 2), (reader.kazoo_replies, lambda *_: None, 0.0, None))
+    reader._pending_requests = dict.fromkeys((1, 2), (reader.kazoo_replies, lambda *_: None, 0.0, None))
     reader._received = protocol.REPLY_HEADER.pack(16, 1, 7, 0) + protocol.REPLY_HEADER.pack(16, 2, 7, 0)
     reader._route()
     assert [1, 2] == woken_with

@@ -11,7 +11,7 @@ from tests.support.servers.zookeeper import first_address
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import ConfigError, ReadWriteLock, Semaphore, ZkLock, ZkMultiLock, ZkReadWriteLock, ZkSemaphore
 from zkcoord._stores.zookeeper.rules import directories
-from zkcoord._stores.zookeeper.session.operations import CLOSINGS
+from zkcoord._stores.zookeeper.session.operations import MAX_CLOSED_CONNECTIONS
 
 pytestmark = [pytest.mark.servers("embedded", "real"), pytest.mark.fronts("threads", "asyncio")]
 
@@ -112,7 +112,7 @@ def test_a_server_that_closes_the_connection_at_a_newer_create(proxy, client, zk
     for kind, (make, _, _) in KINDS.items():
         cycle(proxy, make(f"{root}/{kind}/b", client))
 
-    assert all(0 < rule.struck <= 2 * CLOSINGS for rule in rules)
+    assert all(0 < rule.struck <= 2 * MAX_CLOSED_CONNECTIONS for rule in rules)
     wait_until(lambda: "which the network may have caused" in caplog.text)
 
 
@@ -134,13 +134,13 @@ def test_a_server_that_closes_the_connection_at_the_removal_of_a_watch(proxy, cl
         give_up()
     cycle(proxy, lock)
 
-    assert CLOSINGS == rule.struck
+    assert MAX_CLOSED_CONNECTIONS == rule.struck
 
 
 @pytest.mark.servers("embedded")
 @pytest.mark.fronts("threads")
 def test_an_operation_that_was_answered_once_is_never_given_up(proxy, client, root):
     cycle(proxy, ZkLock(f"{root}/a", client=client))
-    proxy.cut_before(Op.CREATE_CONTAINER, CLOSINGS)
+    proxy.cut_before(Op.CREATE_CONTAINER, MAX_CLOSED_CONNECTIONS)
 
     assert Op.CREATE not in cycle(proxy, ZkLock(f"{root}/b", client=client)).operations

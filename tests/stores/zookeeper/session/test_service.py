@@ -62,19 +62,19 @@ def test_heartbeats_go_on_and_are_as_frequent_as_the_session_is_used(
     service = ServiceThread(session, session, "test", lambda: None)
 
     for number in range(1, 4):
-        assert clock.now + every_s == service._prove(clock.now)
+        assert clock.now + every_s == service._send_heartbeat_if_due(clock.now)
         assert number == len(session.asked)
         sent, _, answered, _ = session.asked[-1]
         assert operation == sent or number > 1  # the first write may prove enough for a while
         answered(protocol.NO_NODE, b"", 0)
-        assert clock.now + every_s == service._prove(clock.now)
+        assert clock.now + every_s == service._send_heartbeat_if_due(clock.now)
         clock.now += every_s
 
 
 def test_a_heartbeat_proves_the_session_only_for_when_it_was_sent(clock: FakeClock) -> None:
     """The server counts the session's time from its arrival there. The answer may take long."""
     session: Any = Session(holds={"/a": SimpleNamespace(loss=lambda: None)})
-    ServiceThread(session, session, "test", lambda: None)._prove(START)
+    ServiceThread(session, session, "test", lambda: None)._send_heartbeat_if_due(START)
     clock.now += 2.0
     session.asked[0][2](protocol.NO_NODE, b"", 0)
 
@@ -140,7 +140,7 @@ def test_what_comes_too_late_revives_no_lost_grant(clock: FakeClock, what: str) 
     session: Any = Session()
     session.holds["/a"] = SimpleNamespace(loss=lambda: deadlines.append(session.session_deadline.deadline))
     service = ServiceThread(session, session, "test", lambda: None)
-    service._prove(START)
+    service._send_heartbeat_if_due(START)
     answered: Callable[[int, bytes, int], None] = session.asked[0][2]
     before = session.session_deadline.deadline
 
@@ -182,7 +182,7 @@ def test_the_time_of_a_grant_overwrites_no_request_for_the_lock() -> None:
         is_released_or_lost=False, pending_stamp=(b'{"v":1}', "2026-01-01"), members=("/a/lock-0000000001",)
     )
 
-    ServiceThread(session, session, "test", lambda: None)._stamp(hold, START)
+    ServiceThread(session, session, "test", lambda: None)._write_held_since(hold, START)
 
     [(operation, body, *_)] = session.asked
     version = body[-4:]  # only the znode as it was created
@@ -198,10 +198,10 @@ def test_unused_session_is_proven_soon_and_then_left_alone(clock: FakeClock) -> 
 
     while clock.now < START + 4 * SELDOM_S and len(session.asked) < 20:
         sent = len(session.asked)
-        service._prove(clock.now)
+        service._send_heartbeat_if_due(clock.now)
         for _, _, answered, _ in session.asked[sent:]:
             answered(0 if session.asked[-1][0] == protocol.SYNC else protocol.NO_NODE, b"", 0)
-        clock.now = max(clock.now + 0.01, service._prove(clock.now))
+        clock.now = max(clock.now + 0.01, service._send_heartbeat_if_due(clock.now))
 
     assert not session.session_deadline.unproven_s
     assert len(session.asked) < 10
@@ -213,9 +213,9 @@ def test_no_heartbeat_comes_before_the_connection_is_known(clock: FakeClock) -> 
     service = ServiceThread(session, session, "test", lambda: None)
 
     session.connection_count = 1
-    service._prove(START)
+    service._send_heartbeat_if_due(START)
     assert [] == session.asked
 
     service.on_new_connection(START, 10.0)
-    service._prove(START)
+    service._send_heartbeat_if_due(START)
     assert [protocol.SYNC] == [operation for operation, *_ in session.asked]

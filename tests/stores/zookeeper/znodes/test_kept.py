@@ -247,7 +247,7 @@ def test_another_clients_znode_with_the_same_data_is_not_replaced(
 ) -> None:
     """Which was created between the look and the create."""
     kept, made = Kept(path, client=coordinator), []
-    make = kept._make
+    make = kept._try_create
 
     async def late(found: Any, data: bytes) -> None:
         if not made:
@@ -255,7 +255,7 @@ def test_another_clients_znode_with_the_same_data_is_not_replaced(
             made.append((await asyncio.to_thread(zk.exists, path)).czxid)
         await make(found, data)
 
-    monkeypatch.setattr(kept, "_make", late)
+    monkeypatch.setattr(kept, "_try_create", late)
     kept._request_state(b"")
     wait_until(lambda: kept._refused or kept.is_there)
     assert isinstance(kept._refused, AlreadyHeldError)
@@ -285,7 +285,7 @@ def test_an_error_that_nobody_foresaw_is_told_and_got_over(
 ) -> None:
     kept = Kept(path, client=coordinator)
     look, errors = (
-        kept._is_so,
+        kept._check_or_advance,
         [ConnectionLostError("cut"), RuntimeError("no more threads"), AlreadyHeldError(path, "")],
     )
 
@@ -294,7 +294,7 @@ def test_an_error_that_nobody_foresaw_is_told_and_got_over(
             raise errors.pop(0)
         return await look(found, data)
 
-    monkeypatch.setattr(kept, "_is_so", fail)
+    monkeypatch.setattr(kept, "_check_or_advance", fail)
     with pytest.raises(RuntimeError, match="no more threads"):
         kept.set(b"")
     wait_until(lambda: kept.is_there)

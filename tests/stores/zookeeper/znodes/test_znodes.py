@@ -323,8 +323,8 @@ def test_children_made_again_between_two_requests_of_a_follower_are_not_missed(
 def test_a_follower_shows_no_child_without_the_znode() -> None:
     """After `deleteall`, both were created again between two reads. `DoubleBarrier.enter` raised a `KeyError`."""
     follower = znodes.follow("/a", "tree")
-    follower._note("/a", None)
-    follower._note("/a/b", (b"", ZnodeStat(*range(11))))
+    follower._store_reply("/a", None)
+    follower._store_reply("/a/b", (b"", ZnodeStat(*range(11))))
     assert follower._state() is None
 
 
@@ -376,7 +376,7 @@ def test_closing_a_follower_ends_it_at_every_moment(
                 super().__init__()
 
         monkeypatch.setattr(each, "OneShotEvent", Late)
-        monkeypatch.setattr(each, "_FOLLOW_S", 3 * PATIENCE_S)
+        monkeypatch.setattr(each, "_REREAD_INTERVAL_S", 3 * PATIENCE_S)
     assert "end" == in_thread(next, follower, "end").result(PATIENCE_S)
 
 

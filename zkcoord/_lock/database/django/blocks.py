@@ -143,7 +143,7 @@ class CommitHook:
             wrappers |= {"commit": self._commit, "rollback": self._roll_back}
         #: What the connection had in each attribute that we replace, such as a test's mock. None = it had no attribute
         #: of its own, as for a method of its class.
-        self._before: dict[str, object] = {COMMIT_HOOK_ATTRIBUTE: None}
+        self._originals: dict[str, object] = {COMMIT_HOOK_ATTRIBUTE: None}
         self.wrap(wrappers)
         vars(connection)[COMMIT_HOOK_ATTRIBUTE] = self
 
@@ -158,7 +158,7 @@ class CommitHook:
         replacements = {
             name: partial(wrapper, getattr(connection, name)) for name, wrapper in wrappers.items()
         }
-        self._before |= {name: vars(connection).get(name) for name in replacements}
+        self._originals |= {name: vars(connection).get(name) for name in replacements}
         vars(connection).update(replacements)
 
     def keep(self, grant: TransactionGrant) -> None:
@@ -229,8 +229,8 @@ class CommitHook:
     def _end(self) -> None:
         """Restore the connection's methods, and release the grants and places. Safe to call twice."""
         attributes = vars(self._connection)
-        while self._before:
-            name, original = self._before.popitem()
+        while self._originals:
+            name, original = self._originals.popitem()
             if original is None:
                 attributes.pop(name, None)
             else:

@@ -57,11 +57,11 @@ class AtomicBlock(KeepingTransaction):
         self.thread = current_thread()
         self._writes = 0  # how many statements may have written
         # The grants that were acquired after MySQL took the transaction's snapshot. Writes under them are refused.
-        self._stale: list[TransactionGrant] = []
-        self._running = 0  # how many statements are running in `_execute`
+        self._stale_grants: list[TransactionGrant] = []
+        self._running_statements = 0  # how many statements are running in `_execute`
         # Whether PostgreSQL has not begun the transaction yet, as far as this object has seen.
         self._is_idle = connection.vendor == "postgresql" and not has_open_transaction(connection.connection)
-        self._limit = waits.RowLockTimeout(connection.vendor)
+        self._row_timeout = waits.RowLockTimeout(connection.vendor)
         hook.lock_keeper = self
         # Insert at the front, since Django removes the program's own wrappers from the end.
         connection.execute_wrappers.insert(0, self._execute)
@@ -82,9 +82,9 @@ class AtomicBlock(KeepingTransaction):
         verb = verb_of(sql)
         self._is_idle = False
         if may_write(verb, sql):
-            self._note_write()
+            self._count_write()
         try:
-            self._running += 1
+            self._running_statements += 1
             if verb not in SAVEPOINT_VERBS:
                 self._limit_waits()
             result = execute(sql, *arguments)
@@ -92,9 +92,9 @@ class AtomicBlock(KeepingTransaction):
             self.explain_error(error)
             raise
         finally:
-            self._running -= 1
+            self._running_statements -= 1
         if verb == "rollback":
-            self._limit.on_savepoint_rollback()
+            self._row_timeout.on_savepoint_rollback()
             # A savepoint is identified by the SQL that rolls it back, as in `keep`.
             self.on_savepoint_rollback(sql)
         return result
@@ -106,8 +106,8 @@ class AtomicBlock(KeepingTransaction):
         Each cursor of Django calls that method, however old the cursor is: within `_execute`, and before ``callproc``.
         """
         validate()
-        if not self._running:
-            self._note_write()
+        if not self._running_statements:
+            self._count_write()
             self._limit_waits()
 
     def _make_cursor(self, make: Callable[[Any], Any], driver_cursor: Any) -> Any:
@@ -121,16 +121,18 @@ class AtomicBlock(KeepingTransaction):
 
     def _write(self, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of a cursor, and count the call as a write."""
-        self._note_write()
+        self._count_write()
         self._limit_waits()
         return method(*arguments, **keywords)
 
-    def _note_write(self) -> None:
+    def _count_write(self) -> None:
         """Count a write. Raise `ConfigError` instead if a lock that is newer than MySQL's snapshot is still held."""
-        if self._stale:
-            self._stale = [grant for grant in self._stale if grant._hold_ref and grant._may_be_kept]
-        if self._stale:
-            raise ConfigError(STALE_SNAPSHOT_MESSAGE.format("atomic block", self._stale[0].path))
+        if self._stale_grants:
+            self._stale_grants = [
+                grant for grant in self._stale_grants if grant._hold_ref and grant._may_be_kept
+            ]
+        if self._stale_grants:
+            raise ConfigError(STALE_SNAPSHOT_MESSAGE.format("atomic block", self._stale_grants[0].path))
         self._writes += 1
 
     def count_writes(self) -> int:
@@ -144,7 +146,7 @@ class AtomicBlock(KeepingTransaction):
             self._writes += 1
         return self._writes
 
-    def note_snapshot(self, grant: TransactionGrant) -> None:
+    def refuse_writes_if_stale(self, grant: TransactionGrant) -> None:
         """
         At an acquire: if the transaction already has a snapshot on MySQL, refuse later writes under this grant.
 
@@ -156,25 +158,25 @@ class AtomicBlock(KeepingTransaction):
                 return
             with connection.wrap_database_errors:
                 if has_snapshot(connection.connection, "mysql", trusts_serializable=True):
-                    self._stale.append(grant)
+                    self._stale_grants.append(grant)
 
     def _limit_waits(self) -> None:
         """Set the database's timeout for rows, if the block keeps a lock of which the program has no grant."""
         connection = self.connection
         if (
-            self._limit.needs_set
+            self._row_timeout.needs_set
             and not (self.is_finished or connection.needs_rollback)
             and self.find_lock_without_grant()
         ):
             with connection.wrap_database_errors, closing(connection.connection.cursor()) as cursor:
-                self._limit.set(cursor)
+                self._row_timeout.set(cursor)
 
     def _restore_waits(self) -> None:
         """Undo `_limit_waits` on MySQL, where the setting outlasts the transaction."""
-        if self._limit.needs_restore and not self.connection.closed_in_transaction:
+        if self._row_timeout.needs_restore and not self.connection.closed_in_transaction:
             # An error must not hide how the transaction has ended.
             with signals.ignoring_errors(), closing(self.connection.connection.cursor()) as cursor:
-                self._limit.restore(cursor)
+                self._row_timeout.restore(cursor)
 
     def explain_error(self, error: BaseException) -> None:
         """If `error` is a timeout on a row that a kept lock may have caused, add a note that says so."""
@@ -235,7 +237,7 @@ class AtomicBlock(KeepingTransaction):
             self.connection.execute_wrappers.remove(self._execute)
         super().end()
         if self.pid == process.pid:
-            self._stale = []
+            self._stale_grants = []
             self._restore_waits()
 
 
@@ -249,14 +251,16 @@ def on_acquire(grant: TransactionGrant) -> None:
     blocks: dict[AtomicBlock, int] = {}
     grant._writes_at_acquire = blocks
     if (executor := _executor_of_task()) is None:
-        _note_blocks(grant, blocks, grant._hold.grant_count)
+        _record_write_counts(grant, blocks, grant._hold.grant_count)
         return
     with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task has returned
         # The waiting thread runs this before the task's next query.
-        executor.submit(_note_blocks, grant, blocks, grant._hold.grant_count)
+        executor.submit(_record_write_counts, grant, blocks, grant._hold.grant_count)
 
 
-def _note_blocks(grant: TransactionGrant, write_counts: dict[AtomicBlock, int], grant_count: int) -> None:
+def _record_write_counts(
+    grant: TransactionGrant, write_counts: dict[AtomicBlock, int], grant_count: int
+) -> None:
     """
     Store the write count of each of this thread's blocks in `write_counts`, and check the blocks' snapshots.
 
@@ -266,7 +270,7 @@ def _note_blocks(grant: TransactionGrant, write_counts: dict[AtomicBlock, int], 
         block = AtomicBlock.of(connection)
         write_counts[block] = block.count_writes()
         if grant_count == 1:  # else the owner has re-entered its lock
-            block.note_snapshot(grant)
+            block.refuse_writes_if_stale(grant)
 
 
 def before_release(grant: TransactionGrant) -> None:

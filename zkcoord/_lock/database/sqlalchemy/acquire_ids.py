@@ -73,7 +73,7 @@ class AcquireId:
         )
         self.number = next(_numbers)
         # For `has_raised`: the error that is being handled now. Only its id, since its frames may refer to a session.
-        self._handled = id(sys.exception())
+        self._handled_error_id = id(sys.exception())
         self._grant = ref(grant, self.request_context.grants.discard)
         self.request_context.grants.add(self._grant)
         latest_acquire_id.set(self)
@@ -85,7 +85,7 @@ class AcquireId:
             yield acquire_id
             context = acquire_id.request_context
             # Unlink finished requests for good. Otherwise tasks that start each other make the chain ever longer.
-            acquire_id = _open(context.outer)
+            acquire_id = _nearest_with_grant(context.outer)
             context.outer = acquire_id
 
     def plain_grants(self) -> Iterator[Any]:
@@ -121,12 +121,12 @@ class AcquireId:
     def has_raised(self) -> bool:
         """At the release: return whether an error that was raised under the lock is propagating or being handled."""
         error = sys.exception()
-        return error is not None and id(error) != self._handled
+        return error is not None and id(error) != self._handled_error_id
 
     def close(self) -> None:
         """At the release: record that no later code is under this grant."""
         self.request_context.grants.discard(self._grant)
-        latest_acquire_id.set(_open(latest_acquire_id.get()))
+        latest_acquire_id.set(_nearest_with_grant(latest_acquire_id.get()))
 
 
 def current_acquire_id() -> AcquireId | None:
@@ -135,7 +135,7 @@ def current_acquire_id() -> AcquireId | None:
 
     An acquire does not count if another call of a pool has left it in the context of this thread.
     """
-    acquire_id = _open(latest_acquire_id.get())
+    acquire_id = _nearest_with_grant(latest_acquire_id.get())
     return (
         None
         if acquire_id is None or current_request().shares_only_thread_with(acquire_id.request_context.request)
@@ -143,7 +143,7 @@ def current_acquire_id() -> AcquireId | None:
     )
 
 
-def _open(acquire_id: AcquireId | None) -> AcquireId | None:
+def _nearest_with_grant(acquire_id: AcquireId | None) -> AcquireId | None:
     """Return this id, or else the nearest outer one, whose request still has a grant; None if there is none."""
     while acquire_id is not None and not acquire_id.request_context.grants:
         acquire_id = acquire_id.request_context.outer

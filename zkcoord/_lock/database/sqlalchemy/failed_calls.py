@@ -60,7 +60,7 @@ from zkcoord._lock.shared_thread import AppRequest, current_request
 _suspected: WeakKeyDictionary[SqlAlchemyTransaction, set[object]] = WeakKeyDictionary()
 
 #: The running calls that have begun before the ORM was imported.
-_blind: WeakSet[SessionChanges] = WeakSet()
+_calls_before_orm: WeakSet[SessionChanges] = WeakSet()
 
 
 class SessionChanges:
@@ -72,7 +72,7 @@ class SessionChanges:
 
     _may_be_kept = False  # `AcquireId` reads this attribute of a grant
     _acquire_id: AcquireId | None = None  # of the running attempt; None if SQLAlchemy was not imported
-    _own: Any = ()  # the roots that the call's attempts have begun
+    _own_roots: Any = ()  # the roots that the call's attempts have begun
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -80,26 +80,28 @@ class SessionChanges:
     def __enter__(self) -> Self:
         """Begin an attempt, and record which transactions have changes from before it."""
         if not has_orm():
-            _blind.add(self)
+            _calls_before_orm.add(self)
         self._outer = current_session_changes.get()
         current_session_changes.set(self)
         if "sqlalchemy" in sys.modules:
             install_hooks()
-            self._own = WeakSet(root for root in self._own if root.is_active)
-            for transaction, root in _open(
-                getattr(root, "session", None) or root.connection for root in self._own
+            self._own_roots = WeakSet(root for root in self._own_roots if root.is_active)
+            for transaction, root in _open_transactions(
+                getattr(root, "session", None) or root.connection for root in self._own_roots
             ):
                 # If another task has used or changed it between two attempts, it is no longer the call's own.
                 if None in transaction.acquire_id_by_request.values() or transaction.is_changed():
-                    self._own.discard(root)
+                    self._own_roots.discard(root)
             self._acquire_id = AcquireId(self)
-            used = _open(self._acquire_id.request_context.used_since())
+            used = _open_transactions(self._acquire_id.request_context.used_since())
             # The roots that already have changes of an outer call.
-            self._of_callers = WeakSet(root for transaction, root in used if transaction.is_changed())
+            self._roots_changed_by_callers = WeakSet(
+                root for transaction, root in used if transaction.is_changed()
+            )
             # An outer call that has imported the ORM may have changed any session unseen, on any thread.
-            for session in all_sessions() if _blind and has_orm() else ():
+            for session in all_sessions() if _calls_before_orm and has_orm() else ():
                 if not session._is_clean() and vars(session).get(TRANSACTION_ATTRIBUTE) not in _suspected:
-                    self._of_callers.add(session.get_transaction() or session)
+                    self._roots_changed_by_callers.add(session.get_transaction() or session)
             for transaction, paths_and_threads in _suspected.items():
                 if paths_and_threads & {self._path, current_thread()}:
                     transaction.suspected_requests.add(self._acquire_id.request_context)
@@ -111,7 +113,7 @@ class SessionChanges:
 
     def close(self) -> None:
         """Stop tracking the attempt. From now on, `uncommitted_changes` finds nothing."""
-        _blind.discard(self)
+        _calls_before_orm.discard(self)
         acquire_id, self._acquire_id = self._acquire_id, None
         if acquire_id is not None:
             acquire_id.close()
@@ -130,7 +132,9 @@ class SessionChanges:
         If the call has imported the ORM itself, return the open transactions of all sessions: it may have used any.
         """
         return (
-            [transaction for transaction, _ in _open(all_sessions())] if self in _blind and has_orm() else []
+            [transaction for transaction, _ in _open_transactions(all_sessions())]
+            if self in _calls_before_orm and has_orm()
+            else []
         )
 
     def is_in_transaction(self) -> bool:
@@ -157,9 +161,11 @@ class SessionChanges:
         """
         reason_by_owner: dict[Any, str | None] = {}
         if acquire_id := self._acquire_id:
-            self._own.update(_begun_under(acquire_id))
-            for transaction, root in _open(acquire_id.used_sessions_and_connections()):
-                reason_by_owner[transaction.owner] = self._judge(transaction, root, acquire_id, has_caller)
+            self._own_roots.update(_begun_under(acquire_id))
+            for transaction, root in _open_transactions(acquire_id.used_sessions_and_connections()):
+                reason_by_owner[transaction.owner] = self._apply_table(
+                    transaction, root, acquire_id, has_caller
+                )
         for transaction in self.unseen():
             if reason_by_owner.get(transaction.owner) is None:  # it may be another thread's
                 reason_by_owner[transaction.owner] = (
@@ -174,7 +180,7 @@ class SessionChanges:
             if owner is not None and reason is not None
         }
 
-    def _judge(
+    def _apply_table(
         self, transaction: SqlAlchemyTransaction, root: Any, acquire_id: AcquireId, has_caller: bool
     ) -> str | None:
         """
@@ -182,7 +188,7 @@ class SessionChanges:
 
         Return None to do nothing, an empty string to roll back, or else the reason why it must not be rolled back.
         """
-        is_own = root in self._own and root in acquire_id_at_begin
+        is_own = root in self._own_roots and root in acquire_id_at_begin
         # The call may have ended its own transaction, and another request may have begun this one on the same owner.
         is_used = (
             is_own
@@ -203,7 +209,7 @@ class SessionChanges:
             return None
         if shared_reason or is_own:  # rows 3 and 4
             return shared_reason
-        is_callers = transaction.owner_kind == "connection" or root in self._of_callers  # row 5
+        is_callers = transaction.owner_kind == "connection" or root in self._roots_changed_by_callers  # row 5
         return "is its caller's" if is_callers or has_caller else ""  # row 6
 
 
@@ -216,7 +222,7 @@ def mark_work_finished() -> None:
         return
     own_contexts = {outer_id.request_context for outer_id in acquire_id.with_outer_ids()}
     for context in own_contexts:
-        for transaction, _ in _open(context.used_since()):
+        for transaction, _ in _open_transactions(context.used_since()):
             # An outer request also sees the sessions of the other workers that it has started.
             has_other_worker = any(
                 used_under and used_under.request_context not in own_contexts
@@ -233,11 +239,11 @@ def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: A
     """
     Return whether other tasks or threads, which still run as after ``gather``, will end the transaction.
 
-    That is assumed if the request that `_other_maker` returns is known to be running. It is also assumed if the
+    That is assumed if the request that `_other_creator` returns is known to be running. It is also assumed if the
     `_other_users` are its only users, and either all are known to be running, or it was opened by an explicit
-    ``begin()``. For a connection, such a ``begin()`` counts only if `_other_maker` returns a request.
+    ``begin()``. For a connection, such a ``begin()`` counts only if `_other_creator` returns a request.
     """
-    creator = _other_maker(transaction, acquire_id)
+    creator = _other_creator(transaction, acquire_id)
     other_users = _other_users(transaction)
     is_in_block = (
         root.origin.name == "BEGIN"
@@ -259,7 +265,7 @@ def _why_shared(transaction: SqlAlchemyTransaction, root: Any, acquire_id: Acqui
     """
     if transaction.has_finished_work:
         return "holds finished work"
-    if _other_users(transaction) or _other_maker(transaction, acquire_id):
+    if _other_users(transaction) or _other_creator(transaction, acquire_id):
         return "is in use by another task or thread"
     if transaction.owner_kind == "connection":
         return "has been joined by a session" if is_joined_by_session(root.connection) else ""
@@ -276,7 +282,7 @@ def _why_shared(transaction: SqlAlchemyTransaction, root: Any, acquire_id: Acqui
     return ""
 
 
-def _other_maker(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) -> AppRequest | None:
+def _other_creator(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) -> AppRequest | None:
     """
     Return the request that has created the transaction's owner under the call, if it may still run.
 
@@ -329,7 +335,7 @@ def _begun_under(acquire_id: AcquireId) -> list[Any]:
     return [root for root, begun_under in acquire_id_at_begin.items() if _is_under(begun_under, acquire_id)]
 
 
-def _open(owners: Iterable[Any]) -> list[tuple[SqlAlchemyTransaction, Any]]:
+def _open_transactions(owners: Iterable[Any]) -> list[tuple[SqlAlchemyTransaction, Any]]:
     """
     Return the open transactions of these sessions and connections, each with its root.
 

@@ -60,20 +60,20 @@ class IdleMonitor:
         """
         self.touch()
         if not self._is_watched:
-            self._is_watched = _start(partial(self._wait, may_block_others, give_up))
+            self._is_watched = _start_thread(partial(self._wait, may_block_others, give_up))
 
     def call_later(self, action: Callable[[], object]) -> None:
         """
         Call `action` on another thread after `waits.MAX_WAIT_S`, even if the transaction is used, unless it ends.
         """
         until = clock.now() + waits.MAX_WAIT_S
-        _start(lambda: self._ends_by(until) or action())
+        _start_thread(lambda: self._wait_for_end(until) or action())
 
     def end(self) -> None:
         """Stop the timers of `abandon_when_idle` and `call_later`. The garbage collector may call this."""
         self._ends.put(None)
 
-    def _ends_by(self, deadline: float) -> bool:
+    def _wait_for_end(self, deadline: float) -> bool:
         """Wait for `end`, but at most until the time `deadline`. Return whether it was called."""
         with suppress(Empty):
             self._ends.put(clock.get_until(self._ends, deadline))  # put it back for the other threads
@@ -83,7 +83,7 @@ class IdleMonitor:
     def _wait(self, may_block_others: Callable[[], object], give_up: Callable[[], object]) -> None:
         """Poll until the transaction is idle while it may block others, and then call `give_up`. Stop if it ends."""
         while not self.is_abandoned:
-            if self._ends_by(clock.now() + waits.MAX_WAIT_S / _POLLS_PER_WAIT):
+            if self._wait_for_end(clock.now() + waits.MAX_WAIT_S / _POLLS_PER_WAIT):
                 return
             if may_block_others():
                 with self._deciding:
@@ -91,6 +91,6 @@ class IdleMonitor:
         give_up()
 
 
-def _start(wait: Callable[[], object]) -> bool:
+def _start_thread(wait: Callable[[], object]) -> bool:
     """Run `wait` on a new daemon thread. Return whether the thread has started."""
     return process.start(threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True))

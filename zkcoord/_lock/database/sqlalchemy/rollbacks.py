@@ -25,7 +25,7 @@ def roll_back_session(session: Any) -> bool:
     One for asyncio is left alone, since it cannot roll back without its event loop.
     """
     root = session.get_transaction()
-    if not _is_awaited(session):
+    if not _is_for_asyncio(session):
         with signals.ignoring_errors():
             session.rollback()
     return root is None or session.get_transaction() is not root
@@ -37,33 +37,33 @@ async def roll_back_session_async(session: Any) -> bool:
 
     This also works for the session within an ``AsyncSession``, whose objects are loaded again afterwards.
     """
-    if not _is_awaited(session):
+    if not _is_for_asyncio(session):
         return roll_back_session(session)
     root = session.get_transaction()
     with signals.ignoring_errors():
         # A rollback expires all objects, and under asyncio they cannot load themselves.
         objects = list(session.identity_map.values()) if hasattr(root, "session") else []
         former = {state: loaded_values(state) for state in map(sys.modules["sqlalchemy"].inspect, objects)}
-        await _awaited(session.rollback)
+        await _run_with_timeout(session.rollback)
         try:
             for query in reload_queries(
                 session, {state: former[state] for state in former if state.persistent}
             ):
-                await _awaited(query)
+                await _run_with_timeout(query)
         finally:
             if (reload_transaction := session.get_transaction()) is not None:
-                await _awaited(
+                await _run_with_timeout(
                     reload_transaction.close
                 )  # unlike the session's, this neither expires nor detaches objects
     return root is None or session.get_transaction() is not root
 
 
-def _is_awaited(owner: Any) -> bool:
+def _is_for_asyncio(owner: Any) -> bool:
     """Return whether a session or connection is the one within an ``AsyncSession`` or ``AsyncConnection``."""
     return bool(owner.dialect.is_async) if hasattr(owner, "exec_driver_sql") else is_async(owner)
 
 
-async def _awaited(request: Callable[[], object]) -> None:
+async def _run_with_timeout(request: Callable[[], object]) -> None:
     """Run a blocking call of SQLAlchemy on the event loop, in its greenlet. Raise `TimeoutError` after `LIMIT_S`."""
     timeout = sys.modules["asyncio"].timeout
     # Two timeouts: after the first cancellation, a driver may wait for the server to confirm it.

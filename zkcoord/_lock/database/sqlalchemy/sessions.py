@@ -21,13 +21,13 @@ from zkcoord._runtime.private_names import missing_error, warn_missing
 from zkcoord.errors import ConfigError
 
 #: The most flushes before one commit. SQLAlchemy gives up after the same number.
-_MOST_FLUSHES = 100
+_MAX_FLUSHES = 100
 
 #: The most dirty objects that `would_flush` checks for real changes. Without a limit, taking a lock for each object
 #: would cost their number squared.
-_MOST_COMPARED = 20
+_MAX_COMPARED = 20
 
-_JOINED = (
+_JOINED_MESSAGE = (
     "the session's Connection has a transaction of its own, so the lock would be released before the commit: bind the"
     ' session to the engine; in tests, give it join_transaction_mode="create_savepoint"'
 )
@@ -48,7 +48,7 @@ def check_will_commit(session: Any) -> None:
     Call this before the session begins: later, its rollback would also end the outer transaction.
     """
     if _would_join(getattr(session, "sync_session", session)):
-        raise ConfigError(_JOINED)
+        raise ConfigError(_JOINED_MESSAGE)
 
 
 def _would_join(session: Any) -> bool:
@@ -61,7 +61,7 @@ def _would_join(session: Any) -> bool:
 def will_commit(session: Any) -> bool:
     """Return whether a session's changes wait for its own commit. In a migration, the ``Connection`` commits."""
     with suppress(ConfigError):  # a release must not fail
-        if entries := _parts(session):
+        if entries := _connection_entries(session):
             return any(commits and transaction.is_active for _, transaction, commits in entries)
     return not _would_join(session)
 
@@ -70,7 +70,7 @@ def would_flush(session: Any) -> bool:
     """Return whether a flush may write. An object is also dirty if it has only got the values that it had."""
     with signals.ignoring_errors():  # a release must not fail
         dirty = session.dirty
-        if not (session.new or session.deleted) and len(dirty) <= _MOST_COMPARED:
+        if not (session.new or session.deleted) and len(dirty) <= _MAX_COMPARED:
             return any(map(session.is_modified, dirty))
     return True
 
@@ -83,11 +83,11 @@ def own_connections(session: Any) -> list[Any]:
     """
     is_own = {
         connection: _is_own(connection, transaction, commits)
-        for connection, transaction, commits in _parts(session)
+        for connection, transaction, commits in _connection_entries(session)
         if connection.in_transaction()
     }
     if not all(is_own.values()) and session.join_transaction_mode != "create_savepoint":
-        raise ConfigError(_JOINED)
+        raise ConfigError(_JOINED_MESSAGE)
     return [connection for connection in is_own if is_own[connection]]
 
 
@@ -107,17 +107,19 @@ def joined_connections() -> Iterator[Any]:
         with suppress(ConfigError):
             yield from (
                 connection
-                for connection, transaction, commits in _parts(session)
+                for connection, transaction, commits in _connection_entries(session)
                 if not _is_own(connection, transaction, commits)
             )
 
 
 def _is_own(connection: Any, transaction: Any, commits: bool) -> bool:
-    """For an entry of `_parts`: return whether the session commits the connection's outermost transaction."""
+    """
+    For an entry of `_connection_entries`: return whether the session commits the connection's outermost transaction.
+    """
     return commits and transaction is connection.get_transaction()
 
 
-def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
+def _connection_entries(session: Any) -> list[tuple[Any, Any, bool]]:
     """Return each connection of a session, its transaction or savepoint, and whether the session commits that."""
     if (transaction := session.get_transaction()) is None:
         return []
@@ -134,7 +136,7 @@ def _parts(session: Any) -> list[tuple[Any, Any, bool]]:
 
 def flush_all(session: Any) -> None:
     """Leave nothing for the commit to flush. A flush's listeners may change more objects."""
-    for _ in range(_MOST_FLUSHES):
+    for _ in range(_MAX_FLUSHES):
         session.flush()
         if not (session.new or session.dirty or session.deleted):
             return

@@ -17,12 +17,12 @@ from zkcoord.errors import ConfigError
 
 #: The attribute in which a ``Connection`` has a time before which its transaction had no snapshot. It is infinite from
 #: `date_from_first_statement` until that statement.
-_FRESH_AT = "_zkcoord_fresh_at"
+_FRESH_AT_ATTRIBUTE = "_zkcoord_fresh_at"
 
 
 def record_begin(connection: object, fresh_at: float) -> None:
     """Record a time up to which the connection's transaction had no snapshot, such as just before it began."""
-    connection.__dict__[_FRESH_AT] = fresh_at  # `vars` would be one more call in each transaction
+    connection.__dict__[_FRESH_AT_ATTRIBUTE] = fresh_at  # `vars` would be one more call in each transaction
 
 
 def date_from_first_statement(connection: Any) -> None:
@@ -35,11 +35,11 @@ def date_from_first_statement(connection: Any) -> None:
     if not query_has_snapshot(connection):  # a listener may have read
         with suppress(sqlalchemy.exc.InvalidRequestError):  # 2.0.36, for an engine from ``execution_options``
             # SQLAlchemy ignores a listener that is added twice.
-            sqlalchemy.event.listen(connection, "before_cursor_execute", _note_statement)
+            sqlalchemy.event.listen(connection, "before_cursor_execute", _record_first_statement)
             record_begin(connection, inf)
 
 
-def _note_statement(connection: object, *_: object) -> None:
+def _record_first_statement(connection: object, *_: object) -> None:
     """As a listener before each statement: record the time, if it is the transaction's first."""
     if has_no_snapshot_yet(connection):
         record_begin(connection, clock.now())
@@ -47,12 +47,12 @@ def _note_statement(connection: object, *_: object) -> None:
 
 def has_no_snapshot_yet(connection: object) -> bool:
     """Whether a transaction surely has no snapshot yet, so that a query could give it one."""
-    return vars(connection).get(_FRESH_AT) == inf
+    return vars(connection).get(_FRESH_AT_ATTRIBUTE) == inf
 
 
 def snapshot_may_predate(connection: object, granted_at: float) -> bool:
     """Whether a transaction's snapshot, if it has one, may be from before a lock."""
-    return bool(vars(connection).get(_FRESH_AT, -inf) <= granted_at)
+    return bool(vars(connection).get(_FRESH_AT_ATTRIBUTE, -inf) <= granted_at)
 
 
 def check_snapshot(connection: Any, granted_at: float) -> None:

@@ -51,10 +51,10 @@ class StaleReadCheck:
     def __init__(self, connection: Any, transaction: KeepingTransaction) -> None:
         self.refusal = ""
         self._connection = connection
-        self._keeper = transaction
+        self._transaction = transaction
         self._has_snapshot = False
         self._read_at = -inf  # when the transaction last read from the snapshot
-        self._failure: Exception | None = None  # the error of `_ask` before the current statement
+        self._failure: Exception | None = None  # the error of `_query_snapshot` before the current statement
 
     def before_statement(self, statement: object, acquire_id: AcquireId) -> None:
         """
@@ -73,9 +73,9 @@ class StaleReadCheck:
         if (granted_at := acquire_id.newest_granted_at()) > -inf and snapshot_may_predate(
             connection, granted_at
         ):
-            self._ask()
+            self._query_snapshot()
 
-    def _ask(self) -> None:
+    def _query_snapshot(self) -> None:
         """Ask the database whether the transaction has a snapshot. If that fails, assume so, and remember the error."""
         try:
             self._has_snapshot = query_has_snapshot(self._connection)
@@ -87,7 +87,8 @@ class StaleReadCheck:
 
     def raise_first_error(self, error: Any) -> None:
         """
-        After a statement has failed on a dead connection: if `_ask` failed just before, raise that error instead.
+        After a statement has failed on a dead connection: if `_query_snapshot` failed just before, raise that error
+        instead.
 
         The first error has the cause. For the statement, the driver says only "closed".
         """
@@ -137,7 +138,7 @@ class StaleReadCheck:
         # Log it too: a batch may take the error for a busy lock, and skip the row.
         if is_first:
             _log.log(ERROR, "sqlalchemy.write_refused", path=grant.path, reason=self.refusal)
-        self._keeper.abandon()
+        self._transaction.abandon()
         return ConfigError(self.refusal)
 
 

@@ -32,7 +32,7 @@ from zkcoord._runtime import clock, signals
 class _Savepoint:
     """An open savepoint of the transaction."""
 
-    # The tracker's `_wrote` when the savepoint began, which a rollback restores.
+    # The tracker's `_last_write_by_request` when the savepoint began, which a rollback restores.
     wrote: dict[RequestContext, int]
 
 
@@ -62,13 +62,13 @@ class StatementTracker:
             if sees_reads and may_read_stale_rows(connection)
             else None
         )
-        self._idleness = idle_monitor
+        self._idle_monitor = idle_monitor
         self._acquire_id: AcquireId | None = None  # what the next statement runs under
         # For each request, the largest `AcquireId.number` under which a write waits for the commit. Savepoints share
         # this dict, so it is replaced instead of changed.
-        self._wrote: dict[RequestContext, int] = {}
+        self._last_write_by_request: dict[RequestContext, int] = {}
         self._savepoints: dict[str, _Savepoint] = {}
-        self._limit = waits.RowLockTimeout(connection.dialect.name)
+        self._row_timeout = waits.RowLockTimeout(connection.dialect.name)
 
     def attribute_to(self, acquire_id: AcquireId | None) -> None:
         """
@@ -82,9 +82,9 @@ class StatementTracker:
     def has_written(self, acquire_id: AcquireId | None) -> bool:
         """Return whether a write under `acquire_id` waits for the commit. With None, a write under any lock counts."""
         return (
-            self._wrote.get(acquire_id.request_context, 0) >= acquire_id.number
+            self._last_write_by_request.get(acquire_id.request_context, 0) >= acquire_id.number
             if acquire_id
-            else bool(self._wrote)
+            else bool(self._last_write_by_request)
         )
 
     def savepoints(self) -> list[object]:
@@ -93,7 +93,7 @@ class StatementTracker:
 
     def run(self, statement: object, execute: Callable[[], Any]) -> Any:
         """Run a statement by calling `execute`, record what it has done, and return its result."""
-        with self._idleness.in_use():
+        with self._idle_monitor.in_use():
             if self.stale_read_check and self._acquire_id:
                 self.stale_read_check.before_statement(statement, self._acquire_id)
             self.limit_waits()
@@ -122,15 +122,15 @@ class StatementTracker:
         verb = verb_of(sql)
         savepoint_name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
-            self._savepoints[savepoint_name] = _Savepoint(self._wrote)
+            self._savepoints[savepoint_name] = _Savepoint(self._last_write_by_request)
         elif verb == "release":
             self._savepoints.pop(savepoint_name, None)
         elif verb in ("rollback", "commit"):
             savepoint = self._savepoints.get(savepoint_name, UNTRACKED_SAVEPOINT)
-            self._wrote = savepoint.wrote
+            self._last_write_by_request = savepoint.wrote
             if verb == "rollback":
                 self.transaction.on_savepoint_rollback(savepoint)
-            self._limit.on_savepoint_rollback()
+            self._row_timeout.on_savepoint_rollback()
             if stale_check and sql.strip("; \n").lower() == verb:  # it ends the transaction, not a savepoint
                 stale_check.forget_snapshot()
         elif not is_change(verb, sql):
@@ -139,34 +139,36 @@ class StatementTracker:
             if stale_check and (self._acquire_id or self.transaction.kept_locks):
                 stale_check.record_read(verb, sql)
         elif is_committed(self._connection, verb, sql, result):  # and so are all earlier writes
-            self._wrote = {}
+            self._last_write_by_request = {}
             if stale_check:
                 stale_check.forget_snapshot()
         elif self._acquire_id and not matched_no_rows(self._connection, verb, sql, result):
-            self._note_write(self._acquire_id)
+            self._record_write(self._acquire_id)
             if stale_check:
                 stale_check.check_write(self._acquire_id)  # some writes are known only now
 
-    def _note_write(self, acquire_id: AcquireId) -> None:
+    def _record_write(self, acquire_id: AcquireId) -> None:
         """
         Record a write for the request of `acquire_id` and the outer requests. Forget the requests that hold no lock.
         """
         self.first_write_at = min(self.first_write_at, clock.now())
-        self._wrote = {context: number for context, number in self._wrote.items() if context.grants}
+        self._last_write_by_request = {
+            context: number for context, number in self._last_write_by_request.items() if context.grants
+        }
         for outer_id in acquire_id.with_outer_ids():
-            self._wrote[outer_id.request_context] = max(
-                outer_id.number, self._wrote.get(outer_id.request_context, 0)
+            self._last_write_by_request[outer_id.request_context] = max(
+                outer_id.number, self._last_write_by_request.get(outer_id.request_context, 0)
             )
 
     def limit_waits(self) -> None:
         """Set the database's timeout for rows, if the transaction keeps a lock that the program has released."""
-        if self._limit.needs_set and self.transaction.find_lock_without_grant():
-            self._on_cursor(self._limit.set)
+        if self._row_timeout.needs_set and self.transaction.find_lock_without_grant():
+            self._on_cursor(self._row_timeout.set)
 
     def restore_waits(self) -> None:
         """Undo `limit_waits` on MySQL, where the setting outlasts the transaction."""
-        if self._limit.needs_restore:
-            self._on_cursor(self._limit.restore)
+        if self._row_timeout.needs_restore:
+            self._on_cursor(self._row_timeout.restore)
 
     def _on_cursor(self, use: Callable[[Any], None]) -> None:
         """

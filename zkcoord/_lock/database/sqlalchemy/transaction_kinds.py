@@ -96,7 +96,7 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
     def __init__(self, root: Any) -> None:
         super().__init__(root)
         try:
-            root.__class__ = _with_ends(root.__class__)
+            root.__class__ = _subclass_with_end_hooks(root.__class__)
         except TypeError:
             self.is_finished = True
             warn_missing("sqlalchemy", "RootTransaction.__class__", "keep a lock until a connection's commit")
@@ -138,7 +138,7 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
 
 
 @cache
-def _with_ends(root_class: Any) -> type:
+def _subclass_with_end_hooks(root_class: Any) -> type:
     """
     Return a subclass of a ``RootTransaction`` class, whose methods that end the transaction call `_on_end`.
 

@@ -79,9 +79,9 @@ class _GroupPolls(PolledChanges):
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
         self._server = server
-        self._roll = GroupReader(server, path)
+        self._group_reader = GroupReader(server, path)
 
     def __iter__(self) -> Iterator[Any]:
         for _ in super().__iter__():
-            snapshot = run_with_retries(self._server, self._roll.read, LeaseStore.request_timeout_s)
+            snapshot = run_with_retries(self._server, self._group_reader.read, LeaseStore.request_timeout_s)
             yield snapshot.checked().members

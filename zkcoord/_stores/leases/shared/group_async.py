@@ -80,11 +80,11 @@ class _AsyncGroupPolls(AsyncPolledChanges):
     def __init__(self, server: LeaseServer, path: str) -> None:
         super().__init__()
         self._server = server
-        self._roll = GroupReader(server, path)
+        self._group_reader = GroupReader(server, path)
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         async for _ in super().__aiter__():
             snapshot = await run_with_retries_async(
-                self._server, self._roll.read, AsyncLeaseStore.request_timeout_s
+                self._server, self._group_reader.read, AsyncLeaseStore.request_timeout_s
             )
             yield snapshot.checked().members

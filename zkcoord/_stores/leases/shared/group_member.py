@@ -42,7 +42,7 @@ from zkcoord.errors import (
 log = logging.getLogger("zkcoord.recipes.group")
 
 #: Seconds between two reads of the group while a write of this or another member is in progress.
-_SOON_S = 0.05
+_PENDING_WRITE_POLL_S = 0.05
 
 
 class LeaseGroupMember(PersistentEntry):
@@ -59,12 +59,12 @@ class LeaseGroupMember(PersistentEntry):
         self._server = server
         self._record = record
         self._id = id
-        self._roll = GroupReader(server, record.path)
+        self._group_reader = GroupReader(server, record.path)
         self._reader: AsyncGrant | None = None  # the grant that lists this member
         # The member's token: that of the last reader that has tried to join. 0 if there is none.
         self._token = 0
         self._has_joined = False  # whether `_reader` has passed step 2
-        self._change: asyncio.Task[Exception | None] | None = None  # the newest run of `_replace`
+        self._change_task: asyncio.Task[Exception | None] | None = None  # the newest run of `_replace_reader`
 
     def _timeout_error(self) -> ZkCoordError:
         return no_reply_error(self._server.hosts)
@@ -87,7 +87,7 @@ class LeaseGroupMember(PersistentEntry):
                     await self._leave()
                     self.ended = "deleted"
                     return set_result_once(done, was_member)
-                reader = await self._enter(data.decode("utf-8", "surrogatepass"))
+                reader = await self._join_or_update(data.decode("utf-8", "surrogatepass"))
                 set_result_once(done, True)
                 retries.record_success()
                 await reader.lost.wait()
@@ -95,14 +95,14 @@ class LeaseGroupMember(PersistentEntry):
                     break
             except Exception as error:  # also unexpected ones, which would otherwise end this task silently
                 signals.forward_to_main_greenlet(error)
-                self._note(error, done, retries)
+                self._report_error(error, done, retries)
                 retries.lengthen_pause()
                 await asyncio.sleep(min(retries.pause_s, POLL_INTERVAL_S))
         await self._set_reader(None)
         self.ended = "closed"
         return set_result_once(done, data is not None and AcquireCancelledError(self.path, "closed"))
 
-    def _note(self, error: Exception, done: asyncio.Future[bool], retries: RetryPolicy) -> None:
+    def _report_error(self, error: Exception, done: asyncio.Future[bool], retries: RetryPolicy) -> None:
         """
         Pass the error of an attempt to the waiting caller, or log it if the caller already has its result.
 
@@ -119,20 +119,20 @@ class LeaseGroupMember(PersistentEntry):
         elif not isinstance(error, AlreadyHeldError):
             set_result_once(done, error)
 
-    async def _enter(self, text: str) -> AsyncGrant:
+    async def _join_or_update(self, text: str) -> AsyncGrant:
         """
         Join the group with `text` as the data, or change the data if this is a member already. Return the
         reader.
 
         Raises `AlreadyHeldError` if another member has the id.
         """
-        await self._settle()
+        await self._wait_for_change()
         if self._reader and self._has_joined and self._reader.remaining():
             await self._set_reader(text, self._token)
             if self._has_joined:
                 return self._reader
         await self._set_reader(None)
-        members = (await self._call()).members
+        members = (await self._read_group()).members
         if not members:
             store = AsyncLeaseStore(self._server, self.path, DEFAULT_LEASE_S)
             await store.check_no_other_recipe(
@@ -140,13 +140,13 @@ class LeaseGroupMember(PersistentEntry):
             )
         if self._id not in members:
             await self._set_reader(text)
-            if self._reader and await self._is_first(self._reader):
+            if self._reader and await self._is_oldest_with_id(self._reader):
                 self._has_joined = True
                 return self._reader
             await self._set_reader(None)
         raise AlreadyHeldError(self.path, f"another member has the id {self._id!r:.80}")
 
-    async def _is_first(self, reader: AsyncGrant) -> bool:
+    async def _is_oldest_with_id(self, reader: AsyncGrant) -> bool:
         """
         Return whether a new reader is the oldest with this id. If two members join with one id, the oldest
         wins.
@@ -155,11 +155,11 @@ class LeaseGroupMember(PersistentEntry):
         error if the reader is lost before that.
         """
         while reader.remaining():
-            snapshot = await self._call()
+            snapshot = await self._read_group()
             oldest = snapshot.members.get(self._id)
             if oldest and oldest.token <= reader.token < snapshot.first_unnamed_token:
                 return oldest.token == reader.token
-            await asyncio.sleep(_SOON_S)
+            await asyncio.sleep(_PENDING_WRITE_POLL_S)
         raise self._timeout_error()
 
     async def _leave(self) -> None:
@@ -172,15 +172,17 @@ class LeaseGroupMember(PersistentEntry):
         with suppress(QueueConflictError):
             while (
                 self._token
-                and (listed := (await self._call()).members.get(self._id))
+                and (listed := (await self._read_group()).members.get(self._id))
                 and listed.token == self._token
             ):
-                await asyncio.sleep(_SOON_S)
+                await asyncio.sleep(_PENDING_WRITE_POLL_S)
         self._token = 0
 
-    async def _call(self) -> GroupSnapshot:
+    async def _read_group(self) -> GroupSnapshot:
         """Read the group's members. Raises `QueueConflictError` if the path has another use."""
-        return (await run_with_retries_async(self._server, self._roll.read, DEFAULT_TIMEOUT_S)).checked()
+        return (
+            await run_with_retries_async(self._server, self._group_reader.read, DEFAULT_TIMEOUT_S)
+        ).checked()
 
     async def _set_reader(self, text: str | None, token: int = 0) -> None:
         """
@@ -190,17 +192,17 @@ class LeaseGroupMember(PersistentEntry):
         `token` is the member's token, or 0 to join anew. The change continues if this task is cancelled, and
         the next change waits for it, so that no reader is left behind.
         """
-        await self._settle()
-        self._change = asyncio.create_task(self._replace(text, token))
-        if error := await asyncio.shield(self._change):
+        await self._wait_for_change()
+        self._change_task = asyncio.create_task(self._replace_reader(text, token))
+        if error := await asyncio.shield(self._change_task):
             raise error
 
-    async def _settle(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait for the running change of the reader, if there is one."""
-        if self._change is not None and not self._change.done():
-            await asyncio.wait([self._change])
+        if self._change_task is not None and not self._change_task.done():
+            await asyncio.wait([self._change_task])
 
-    async def _replace(self, text: str | None, token: int) -> Exception | None:
+    async def _replace_reader(self, text: str | None, token: int) -> Exception | None:
         """
         Acquire a new reader unless `text` is None, and then release the old reader.
 

@@ -33,7 +33,7 @@ from zkcoord.errors import QueueConflictError, ZkCoordError
 MAX_DATA_LENGTH = 4_096
 
 #: The rule that a reader follows in the lock's queue.
-_RULE = READ["curator"]
+_READER_RULE = READ["curator"]
 
 
 class ListedMember(NamedTuple):
@@ -69,7 +69,7 @@ class GroupSnapshot(NamedTuple):
 
 def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
     """Describe the read lock whose grant lists a member. `token` is the member's, or 0 to join."""
-    spec = common_spec(path, _RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
+    spec = common_spec(path, _READER_RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
     spec.label = data or None  # may be longer than a user's label
     return spec
 
@@ -81,17 +81,17 @@ class GroupReader:
         self._server = server
         self._path = path
         # The owner and label of each reader, by its id in the lock's list.
-        self._known: dict[str, tuple[str, str]] = {}
+        self._cached_descriptions: dict[str, tuple[str, str]] = {}
         # Import the backend's modules now, in the caller's thread.
         _ = server.current_renewer().participant_backend
 
     def read(self, connection: object) -> GroupSnapshot:
         """Return the group's members. A member that changes its data during the read is not missed."""
         backend = self._server.current_renewer().participant_backend
-        descriptions = dict(self._known)
+        descriptions = dict(self._cached_descriptions)
         try:
             readers = self._readers(backend, connection)
-            while undescribed := self._describe(backend, connection, readers, descriptions):
+            while undescribed := self._read_descriptions(backend, connection, readers, descriptions):
                 current_readers = self._readers(backend, connection)
                 # If the readers without a description are still there, they are new. So none of them is the
                 # only reader of a member that has joined earlier.
@@ -102,7 +102,7 @@ class GroupReader:
         except QueueConflictError as conflict:
             return GroupSnapshot({}, conflict=conflict)
         descriptions = {reader_id: descriptions[reader_id] for reader_id in readers.keys() - undescribed}
-        self._known = descriptions
+        self._cached_descriptions = descriptions
         members = []
         for reader_id, (owner, label) in descriptions.items():
             if not (owner_match := GROUP_OWNER_PATTERN.fullmatch(owner)):
@@ -120,7 +120,7 @@ class GroupReader:
     def _readers(self, backend: ParticipantBackend, connection: object) -> dict[str, Participant]:
         """Return the live, unbroken readers by id. Raises if another kind of lock uses the path."""
         participants = Participants(self._path, backend.read(connection, self._path))
-        if error := participants.conflict_error(_RULE):
+        if error := participants.conflict_error(_READER_RULE):
             raise error
         return {
             reader.owner: reader
@@ -128,7 +128,7 @@ class GroupReader:
             if participants.remaining_s(reader) > 0 and not reader.is_broken
         }
 
-    def _describe(
+    def _read_descriptions(
         self,
         backend: ParticipantBackend,
         connection: object,

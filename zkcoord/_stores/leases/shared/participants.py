@@ -46,18 +46,18 @@ BROKEN = "b"
 
 #: An expired waiter may only be slow, so it stays in the list while a live waiter is ahead of it. But it
 #: stays for at most this many µs.
-_FORGOTTEN_US = 60_000_000
+_EXPIRED_WAITER_GRACE_US = 60_000_000
 
 #: The maximum number of different weights in a `CapacityCondition`. In SQL, each weight makes the statement
 #: longer.
-_MOST_WEIGHTS = 16
+_MAX_WEIGHTS = 16
 
 #: Parts of the header.
-_MEMBERS = '"members":"'
-_SEMAPHORE = '"v":1,"label":"semaphore",'
-_READ_WRITE = '"v":1,"label":"read/write lock",'
+_MEMBERS_FIELD = '"members":"'
+_SEMAPHORE_FIELDS = '"v":1,"label":"semaphore",'
+_READ_WRITE_FIELDS = '"v":1,"label":"read/write lock",'
 #: The rules of a reader and a writer, by their demand.
-_SIDES = {"r": READ["curator"], "w": WRITE["curator"]}
+_RULES_BY_DEMAND = {"r": READ["curator"], "w": WRITE["curator"]}
 
 
 class Participant(NamedTuple):
@@ -93,7 +93,7 @@ class Participant(NamedTuple):
 @lru_cache(maxsize=256)
 def rule_of(demand: str) -> Rule:
     """Return the rule for a `Participant.demand`. The same member would follow that rule on ZooKeeper."""
-    return _SIDES.get(demand) or semaphore_rule(int(demand), None)
+    return _RULES_BY_DEMAND.get(demand) or semaphore_rule(int(demand), None)
 
 
 def demand_of(rule: Rule) -> str:
@@ -106,8 +106,8 @@ def demand_of(rule: Rule) -> str:
 def join_pattern_of(rule: Rule) -> str:
     """Return a string that occurs only in lists of the kind and limit that this rule may join."""
     if not rule.weight:
-        return _READ_WRITE
-    return _SEMAPHORE if rule.limit is None else f'{_SEMAPHORE}"permits":{rule.limit},'
+        return _READ_WRITE_FIELDS
+    return _SEMAPHORE_FIELDS if rule.limit is None else f'{_SEMAPHORE_FIELDS}"permits":{rule.limit},'
 
 
 def header_of(rule: Rule, *, is_kept: bool = False) -> str:
@@ -117,8 +117,12 @@ def header_of(rule: Rule, *, is_kept: bool = False) -> str:
     With `is_kept`, the limit stays in the store when the last member has left.
     """
     if not rule.weight:
-        return f"{{{_READ_WRITE}{_MEMBERS}"
-    return "" if rule.limit is None else f"{{{_SEMAPHORE}{limit_text(rule.limit, is_kept)}{_MEMBERS}"
+        return f"{{{_READ_WRITE_FIELDS}{_MEMBERS_FIELD}"
+    return (
+        ""
+        if rule.limit is None
+        else f"{{{_SEMAPHORE_FIELDS}{limit_text(rule.limit, is_kept)}{_MEMBERS_FIELD}"
+    )
 
 
 def limit_text(limit: int, is_kept: bool) -> str:
@@ -168,10 +172,10 @@ class Participants:
         self.snapshot = snapshot
         self.members: list[Participant] = []
         if snapshot.owner == SHARED_OWNER:
-            header, _, entries = snapshot.text.removesuffix(PARTICIPANTS_END).rpartition(_MEMBERS)
+            header, _, entries = snapshot.text.removesuffix(PARTICIPANTS_END).rpartition(_MEMBERS_FIELD)
             try:
-                limit, is_kept = _read_head(header)
-                self.members = [*map(_read_entry, entries.split(";")[:-1])]
+                limit, is_kept = _parse_header(header)
+                self.members = [*map(_parse_entry, entries.split(";")[:-1])]
             except ValueError, KeyError:
                 return
             self.is_readable = True
@@ -229,7 +233,7 @@ class Participants:
         """
         Return the expired members that should be removed, except the member with the id `except_owner`.
 
-        An expired member behind a waiter that stays is returned only after `_FORGOTTEN_US`.
+        An expired member behind a waiter that stays is returned only after `_EXPIRED_WAITER_GRACE_US`.
         """
         now_us = self.snapshot.now_us
         if all(int(member.expires_at_us) > now_us for member in self.members):
@@ -241,7 +245,7 @@ class Participants:
             if int(member.expires_at_us) <= cutoff_us and member.owner != except_owner:
                 expired.append(member)
             elif member.owner not in holders:
-                cutoff_us = now_us - _FORGOTTEN_US
+                cutoff_us = now_us - _EXPIRED_WAITER_GRACE_US
         return expired
 
     def conflict_error(self, rule: Rule) -> ZkCoordError | None:
@@ -297,7 +301,7 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
         weights = {rule.weight, *(int(member.demand) for member in (seen.members if seen else ()))}
         costs = {
             f" {weight} {state}": weight - limit
-            for weight in sorted(weights)[:_MOST_WEIGHTS]
+            for weight in sorted(weights)[:_MAX_WEIGHTS]
             for state in (JOINED, HOLDS, BROKEN)
         }
         condition = CapacityCondition({";": limit, **costs}, limit - rule.weight)
@@ -311,22 +315,22 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
 
 
 @lru_cache(maxsize=256)
-def _read_head(header: str) -> tuple[int | None, bool]:
+def _parse_header(header: str) -> tuple[int | None, bool]:
     """
     Return a header's limit, or None for a read/write lock, and whether that limit is persistent.
 
     Raises `ValueError` or `KeyError` if the format is unknown.
     """
-    if _READ_WRITE in header:
+    if _READ_WRITE_FIELDS in header:
         return None, False
-    if _SEMAPHORE not in header:
+    if _SEMAPHORE_FIELDS not in header:
         raise ValueError(header)
-    fields = json.loads(header + _MEMBERS + PARTICIPANTS_END)
+    fields = json.loads(header + _MEMBERS_FIELD + PARTICIPANTS_END)
     return int(fields["permits"]), bool(fields["kept"])
 
 
 @lru_cache(maxsize=2048)  # most entries are the same from one reply to the next
-def _read_entry(text: str) -> Participant:
+def _parse_entry(text: str) -> Participant:
     """Parse an entry without its ";". Raises `ValueError` if the format is unknown."""
     owner, demand, state, serial, token, expires_at_us = text.split(" ")
     rule_of(demand)  # raises for an unknown demand

@@ -44,11 +44,11 @@ from zkcoord.errors import ZkCoordError
 WAITER_REFRESH_S = 1.0
 
 #: Seconds until the next attempt while a transaction blocks the path.
-_SOON_S = 0.05
+_BLOCKED_RETRY_S = 0.05
 
 #: The maximum number of replies that one `Participation.acquire` examines before it has its caller try
 #: again. Usually the first reply decides.
-_ROUNDS = 6
+_MAX_REPLIES = 6
 
 
 @dataclass(unsafe_hash=True)
@@ -101,13 +101,13 @@ class Participation:
     _token = 0  # the grant's fencing token
     _data = ""  # this member's description, as listings show it
     _written_at = float("-inf")  # when this member last wrote its entry in an acquire
-    _holder = "", b""  # the id and description of the holder that was last described
+    _described_holder = "", b""  # the id and description of the holder that was last described
 
     def __init__(self, stored: StoredParticipants, rule: Rule, owner: str) -> None:
         self._stored = stored
         self._rule = rule
         self._owner = owner
-        self._want = demand_of(rule)
+        self._demand = demand_of(rule)
         self._serials = count(1)
 
     def acquire(
@@ -130,16 +130,18 @@ class Participation:
         """
         self._data = data
         try:
-            if self.paired_owner and self._want == "r":
-                return self._read_under_writer(connection, lease_s, is_wanted)
-            return self._take(connection, lease_s, waiter_entry.ttl_s if waits else 0.0, is_wanted)
+            if self.paired_owner and self._demand == "r":
+                return self._acquire_under_writer(connection, lease_s, is_wanted)
+            return self._acquire_in_queue(
+                connection, lease_s, waiter_entry.ttl_s if waits else 0.0, is_wanted
+            )
         except BlockedError as error:
-            return BusyReply(_SOON_S, blocked_reason=error.reason)
+            return BusyReply(_BLOCKED_RETRY_S, blocked_reason=error.reason)
         # Return a reply, because the connection pool would take an error for an outage.
         except _SupersededError:
-            return BusyReply(_SOON_S)
+            return BusyReply(_BLOCKED_RETRY_S)
 
-    def _take(
+    def _acquire_in_queue(
         self, connection: object, lease_s: float, waiter_ttl_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
         """
@@ -171,8 +173,8 @@ class Participation:
             participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         else:
             participants = self._stored.read(connection)
-        for _ in range(_ROUNDS):
-            participants = self._note(
+        for _ in range(_MAX_REPLIES):
+            participants = self._record_seen(
                 is_wanted, self._stored.remove_expired(connection, participants, except_owner=self._owner)
             )
             if self._rule.weight and self._rule.limit is None:
@@ -185,9 +187,9 @@ class Participation:
             if (
                 own_entry is None
                 and is_non_blocking
-                and not participants.would_grant(self._want, ignored_owner=self.paired_owner)
+                and not participants.would_grant(self._demand, ignored_owner=self.paired_owner)
             ):
-                return self._behind(connection, participants, None, waits=False)
+                return self._queued_reply(connection, participants, None, waits=False)
             if own_entry is None:  # the member has expired, or the list has changed since the join
                 participants, lease_serial = self._join(
                     connection, lease_s, participants, is_non_blocking=is_non_blocking
@@ -198,12 +200,12 @@ class Participation:
                 # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join,
                 # while the path was free, may be older than that of a writer that has come and gone
                 # meanwhile.
-                if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._want != "w"):
+                if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._demand != "w"):
                     self._token = int(own_entry.token)
                     return self._token
                 participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
             elif is_non_blocking:  # the limit has shrunk since the join, or the join had no condition
-                reply = self._behind(connection, participants, own_entry, waits=False)
+                reply = self._queued_reply(connection, participants, own_entry, waits=False)
                 self._leave(connection, is_wanted)
                 return reply
             elif (
@@ -213,14 +215,14 @@ class Participation:
                 < waiter_ttl_s + WAITER_REFRESH_S
             ):
                 # The waiter's entry expires about when it should, so it needs no write.
-                return self._behind(connection, participants, own_entry, waits=True)
+                return self._queued_reply(connection, participants, own_entry, waits=True)
             else:
                 # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole
                 # lease.
                 participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         return BusyReply(WAITER_REFRESH_S)
 
-    def _read_under_writer(
+    def _acquire_under_writer(
         self, connection: object, lease_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
         """
@@ -232,8 +234,8 @@ class Participation:
         """
         participants = self._stored.read(connection)
         lease_serial = 0  # the serial number of this call's last write
-        for _ in range(_ROUNDS):
-            own_entry = self._note(is_wanted, participants).find(self._owner)
+        for _ in range(_MAX_REPLIES):
+            own_entry = self._record_seen(is_wanted, participants).find(self._owner)
             writer = participants.find(self.paired_owner)
             if writer is None or writer.is_broken:
                 self._leave(connection, is_wanted)
@@ -254,11 +256,11 @@ class Participation:
             participants = self._stored.apply_edits(
                 connection,
                 [ParticipantEdit(self._owner, writer.text, both_entries, self._data)],
-                _us(lease_s),
+                _to_microseconds(lease_s),
             )
         return BusyReply(WAITER_REFRESH_S)
 
-    def _note(self, is_wanted: Callable[[], bool], participants: Participants) -> Participants:
+    def _record_seen(self, is_wanted: Callable[[], bool], participants: Participants) -> Participants:
         """Remember and return the list last seen. Raises `_SupersededError` if this call is superseded."""
         if not is_wanted():
             raise _SupersededError
@@ -278,7 +280,7 @@ class Participation:
         serial = next(self._serials)
         self._written_at = clock.now()
         text = Participant(
-            self._owner, self._want, JOINED, serial, TOKEN_PLACEHOLDER, EXPIRY_PLACEHOLDER
+            self._owner, self._demand, JOINED, serial, TOKEN_PLACEHOLDER, EXPIRY_PLACEHOLDER
         ).text
         entry = ParticipantEdit(self._owner, "", text, self._data)
         rule = self._rule
@@ -287,7 +289,9 @@ class Participation:
             if is_non_blocking
             else ANY_CAPACITY
         )
-        return self._stored.join(connection, entry, _us(lease_s), rule, header_of(rule), condition), serial
+        return self._stored.join(
+            connection, entry, _to_microseconds(lease_s), rule, header_of(rule), condition
+        ), serial
 
     def _write(
         self, connection: object, own_entry: Participant, state: str, ttl_s: float
@@ -302,7 +306,7 @@ class Participation:
         token = TOKEN_PLACEHOLDER if state == HOLDS and not self._rule.weight else own_entry.token
         edit, serial = self._edit(own_entry._replace(state=state, token=token), own_entry)
         self._written_at = clock.now()
-        return self._stored.apply_edits(connection, [edit], _us(ttl_s)), serial
+        return self._stored.apply_edits(connection, [edit], _to_microseconds(ttl_s)), serial
 
     def _edit(self, new: Participant, old: Participant) -> tuple[ParticipantEdit, int]:
         """
@@ -317,7 +321,7 @@ class Participation:
             self._data,
         ), serial
 
-    def _behind(
+    def _queued_reply(
         self, connection: object, participants: Participants, own_entry: Participant | None, *, waits: bool
     ) -> QueuedReply:
         """
@@ -339,17 +343,17 @@ class Participation:
             for member in members_ahead
         )
         holder = members_ahead[0].owner
-        if self.needs_holder_description and self._holder[0] != holder:
+        if self.needs_holder_description and self._described_holder[0] != holder:
             descriptions = self._stored.participant_backend.descriptions(
                 connection, participants.path, [holder]
             )
-            self._holder = holder, descriptions.get(holder, b"")
+            self._described_holder = holder, descriptions.get(holder, b"")
         # Only the first waiter watches the leases. It notifies the others if a holder has died.
         remaining_s = float("inf") if waiters_ahead else min(map(participants.remaining_s, members_ahead))
         return QueuedReply(
             max(remaining_s, 0.001),
             holder,
-            self._holder[1],
+            self._described_holder[1],
             is_next=waits and not waiters_ahead,
             waiters_ahead=waiters_ahead,
             sequence=int(own_entry.token) if own_entry and waits else 0,
@@ -430,7 +434,7 @@ def renew_participants(connection: object, members: Sequence[Participation], lea
                 edits.append(edit)
         if not edits:
             return renewed
-        participants = stored.apply_edits(connection, edits, _us(lease_s))
+        participants = stored.apply_edits(connection, edits, _to_microseconds(lease_s))
 
 
 def _is_held(member: Participant | None) -> bool:
@@ -438,5 +442,5 @@ def _is_held(member: Participant | None) -> bool:
     return member is not None and not member.is_broken
 
 
-def _us(seconds: float) -> int:
+def _to_microseconds(seconds: float) -> int:
     return int(seconds * 1_000_000)

@@ -45,7 +45,7 @@ from zkcoord._stores.leases.waiters import WaiterRegistry
 from zkcoord.errors import ZkCoordError
 
 #: A persistent limit is kept for this many µs after its last use. That is longer than a yearly job pauses.
-KEPT_US = 400 * 86_400 * 1_000_000
+PERSISTENT_LIMIT_TTL_US = 400 * 86_400 * 1_000_000
 
 
 log: EventLog = get_logger("lease")
@@ -75,7 +75,7 @@ class StoredParticipants:
         self.path = path
         self._limit_key = store_key or participant_backend, path
 
-    def _seen(self, snapshot: ParticipantsSnapshot) -> Participants:
+    def _parse_snapshot(self, snapshot: ParticipantsSnapshot) -> Participants:
         """Parse the store's reply. If it has a persistent limit, remember that for `restore_limit`."""
         participants = Participants(self.path, snapshot)
         if participants.has_persistent_limit and participants.limit:
@@ -83,7 +83,7 @@ class StoredParticipants:
         return participants
 
     def read(self, connection: object) -> Participants:
-        return self._seen(self.participant_backend.read(connection, self.path))
+        return self._parse_snapshot(self.participant_backend.read(connection, self.path))
 
     def join(
         self,
@@ -110,7 +110,7 @@ class StoredParticipants:
             header=header,
             condition=condition,
         )
-        return self._seen(snapshot)
+        return self._parse_snapshot(snapshot)
 
     def apply_edits(
         self,
@@ -133,7 +133,7 @@ class StoredParticipants:
             snapshot = self.participant_backend.apply_edits(
                 connection, self.path, batch, span_us, notified if is_last else NO_NOTIFICATIONS
             )
-        return self._seen(snapshot)
+        return self._parse_snapshot(snapshot)
 
     def remove(self, connection: object, seen: Participants, gone: Sequence[Participant]) -> Participants:
         """
@@ -163,11 +163,11 @@ class StoredParticipants:
         # afterwards.
         notified = {
             owner: token
-            for owner, token in _admitted(gone, remaining, seen.limit, owners_ahead)
+            for owner, token in _newly_granted(gone, remaining, seen.limit, owners_ahead)
             if owner not in self._waiters.by_id
         }
         edits = [ParticipantEdit(member.owner, member.text) for member in gone]
-        span_us = KEPT_US if seen.has_persistent_limit else 0
+        span_us = PERSISTENT_LIMIT_TTL_US if seen.has_persistent_limit else 0
         updated = self.apply_edits(connection, edits, span_us, notified)
         if updated.is_unused and self.participant_backend.delete_if_unchanged(
             connection, self.path, updated.snapshot.text, ()
@@ -175,7 +175,7 @@ class StoredParticipants:
             return Participants(self.path, free_path._replace(is_changed=updated.snapshot.is_changed))
         if updated.members and updated.snapshot.is_changed:
             self._notify(
-                connection, _admitted(gone, updated.members, updated.limit, {*owners_ahead, *notified})
+                connection, _newly_granted(gone, updated.members, updated.limit, {*owners_ahead, *notified})
             )
         return updated
 
@@ -213,11 +213,11 @@ class StoredParticipants:
             if error := participants.conflict_error(rule):
                 return error
             if participants.limit is None:
-                participants = self._create(connection, limit)
+                participants = self._create_with_limit(connection, limit)
             elif (
                 old_limit_text := limit_text(participants.limit, participants.has_persistent_limit)
             ) == new_limit_text:
-                self._notify(connection, _admitted((), participants.members, participants.limit, ()))
+                self._notify(connection, _newly_granted((), participants.members, participants.limit, ()))
                 return None
             else:
                 # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as
@@ -227,7 +227,9 @@ class StoredParticipants:
                 above_new_limit = granted_before[len(granted_after) :]
                 edits = [_with_state(member, HOLDS) for member in above_new_limit if member.state == JOINED]
                 participants = self.apply_edits(
-                    connection, [*edits, ParticipantEdit("", old_limit_text, new_limit_text)], KEPT_US
+                    connection,
+                    [*edits, ParticipantEdit("", old_limit_text, new_limit_text)],
+                    PERSISTENT_LIMIT_TTL_US,
                 )
 
     def restore_limit(self, connection: object, participants: Participants) -> Participants:
@@ -237,7 +239,7 @@ class StoredParticipants:
         """
         if participants.snapshot.owner or not (limit := _limits.get(self._limit_key)):
             return participants
-        participants = self._create(connection, limit)
+        participants = self._create_with_limit(connection, limit)
         if participants.limit == limit:
             log_later(log, "semaphore.limit_restored", path=self.path, permits=limit)
         return participants
@@ -255,11 +257,11 @@ class StoredParticipants:
                 connection, self.path, participants.snapshot.text, ()
             )
 
-    def _create(self, connection: object, limit: int) -> Participants:
+    def _create_with_limit(self, connection: object, limit: int) -> Participants:
         """Store an empty list with a persistent limit, unless the path is in use. Return what is there."""
         empty_entry = ParticipantEdit(os.urandom(16).hex(), "")
         header = header_of(semaphore_rule(1, limit), is_kept=True)
-        return self.join(connection, empty_entry, KEPT_US, semaphore_rule(1, None), header)
+        return self.join(connection, empty_entry, PERSISTENT_LIMIT_TTL_US, semaphore_rule(1, None), header)
 
     def queue_entries(self, connection: object, participants: Participants) -> list[QueueEntry]:
         """Return the members that have not expired, oldest first. Reads their descriptions from the store."""
@@ -318,7 +320,7 @@ def queue_entries_of(participants: Participants, descriptions: Mapping[str, byte
     ]
 
 
-def _admitted(
+def _newly_granted(
     gone: Sequence[Participant], members: list[Participant], limit: int | None, skipped: Container[str]
 ) -> Iterator[tuple[str, int]]:
     """

@@ -45,7 +45,7 @@ from zkcoord.errors import (
 )
 
 #: The message, with its remedy, for each error with which the server refuses a request permanently.
-_REFUSALS: dict[type[Exception], str] = {
+_REFUSAL_MESSAGES: dict[type[Exception], str] = {
     NoAuthError: "the server does not allow it: the lock's directory needs CREATE, READ and DELETE for these"
     f" credentials; {AUTH_HINT}, or correct the ACL",
     EphemeralOnLocalSessionError: "the server has only local sessions, which cannot hold locks: set"
@@ -56,7 +56,7 @@ _REFUSALS: dict[type[Exception], str] = {
 }
 
 #: Of all locks, only a semaphore writes to its directory: its first use stores the limit there.
-_NEEDS_WRITE = (
+_NEEDS_WRITE_MESSAGE = (
     "the server does not allow it: the first use of a semaphore needs WRITE on its directory; grant that to these"
     " credentials, or have an administrator run `zkcoord resize PATH PERMITS` once"
 )
@@ -69,9 +69,9 @@ _HINTS: dict[type[Exception], str] = {
 }
 
 #: The time and the error class of each coordinator's last passing refusal.
-_last: WeakKeyDictionary[Coordinator, tuple[float, type[Exception]]] = WeakKeyDictionary()
+_last_refusals: WeakKeyDictionary[Coordinator, tuple[float, type[Exception]]] = WeakKeyDictionary()
 #: Seconds after a passing refusal during which it is reported as the cause of a timeout.
-_RECENT_S = 1.5
+_RECENT_REFUSAL_S = 1.5
 
 
 def error_for(
@@ -84,7 +84,7 @@ def error_for(
     spec = acquire.spec
     match outcome:
         case m.Busy():
-            return _busy(acquire, waited_s, acquire.position)
+            return _busy_error(acquire, waited_s, acquire.position)
         case m.Conflicted(directory, children):
             return foreign_children_error(directory, children)
         case m.SequenceExhausted(directory, sequence):
@@ -117,16 +117,18 @@ def error_for(
             # If nobody was ahead, the acquire has only waited for a proof that the session is alive.
             was_lock_busy = acquire.has_waited or (bool(position) and not acquire.is_try)
             known_cause = (
-                _busy(acquire, waited_s, position) if was_lock_busy else _unproven(acquire, coordinator)
+                _busy_error(acquire, waited_s, position)
+                if was_lock_busy
+                else _unproven_session_error(acquire, coordinator)
             )
             timeout_error = coordinator.error_for(known_cause)
-            if known_cause is None and acquire.was_delayed_locally and _is_answering(timeout_error):
+            if known_cause is None and acquire.was_delayed_locally and _is_late_reply(timeout_error):
                 return explain_overload(timeout_error, spec.display_path, waited_s, coordinator)
             return timeout_error
     assert_never(outcome)
 
 
-def _unproven(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostError | None:
+def _unproven_session_error(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostError | None:
     """
     Return the error for a timeout on a user's kazoo client whose session is not yet proven alive; else None.
 
@@ -143,7 +145,7 @@ def _unproven(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostErr
     )
 
 
-def _busy(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
+def _busy_error(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
     """Return the error for a lock that was still busy after `waited_s` seconds, with `position` others ahead."""
     paths = [path for path, _ in acquire.spec.queues]
     return timeout_messages.timeout_error(
@@ -162,14 +164,16 @@ def refusal_error(path: str, error: Exception, coordinator: Coordinator) -> ZkCo
     if isinstance(error, ConfigError | SessionFullError):
         return error
     location = f"{path} at {coordinator.hosts}"
-    refusal = ZkCoordError(_text_of(type(error)), f"{location}: {error!r}")
-    if type(error) in _REFUSALS:
-        text = _NEEDS_WRITE if str(error).endswith(" denies WRITE") else _REFUSALS[type(error)]
+    refusal = ZkCoordError(_refusal_message(type(error)), f"{location}: {error!r}")
+    if type(error) in _REFUSAL_MESSAGES:
+        text = (
+            _NEEDS_WRITE_MESSAGE if str(error).endswith(" denies WRITE") else _REFUSAL_MESSAGES[type(error)]
+        )
         refusal = access_denied_error(text, f"{location}: {error}" if error.args else location)
     refusal.is_passing_refusal = isinstance(error, TRANSIENT_ERRORS)
     refusal.__cause__ = error
     if refusal.is_passing_refusal:
-        _last[coordinator] = clock.now(), type(error)
+        _last_refusals[coordinator] = clock.now(), type(error)
     return refusal
 
 
@@ -180,23 +184,23 @@ def server_timeout_error(coordinator: Coordinator, *, maybe_applied: bool = Fals
     `maybe_applied` says whether a request without a reply may have taken effect.
     """
     error = coordinator.error_for(maybe_applied=maybe_applied)
-    last_refusal = _last.get(coordinator)
-    if _is_answering(error) and last_refusal is not None:
+    last_refusal = _last_refusals.get(coordinator)
+    if _is_late_reply(error) and last_refusal is not None:
         refused_at, error_class = last_refusal
-        if clock.now() < refused_at + _RECENT_S:
-            error = ConnectionLostError(_text_of(error_class), maybe_applied, hosts=coordinator.hosts)
+        if clock.now() < refused_at + _RECENT_REFUSAL_S:
+            error = ConnectionLostError(_refusal_message(error_class), maybe_applied, hosts=coordinator.hosts)
             error.__cause__ = error_class()
             error.is_passing_refusal = True
     return error
 
 
-def _is_answering(error: ZkCoordError) -> bool:
+def _is_late_reply(error: ZkCoordError) -> bool:
     """
     Return whether `error` is a `ConnectionLostError` for a reply that was only late, with no outage of the servers.
     """
     return isinstance(error, ConnectionLostError) and error.since is None
 
 
-def _text_of(error_class: type[Exception]) -> str:
+def _refusal_message(error_class: type[Exception]) -> str:
     """Return the message for a request that the server refused with an error of this class."""
     return f"the server refused a request: {error_class.__name__}{_HINTS.get(error_class, '')}"

@@ -40,22 +40,22 @@ class _HostName:
         self.ips: list[str] = [host] if self._is_literal else []
         self.error: OSError | None = None
         self._thread: threading.Thread | None = None  # the thread of the latest look-up
-        self._asked_at = float("-inf")  # when the latest look-up began
+        self._started_at = float("-inf")  # when the latest look-up began
 
     @property
     def is_denied(self) -> bool:
         """Whether DNS has said that there is no such name."""
         return self.error is not None and self.error.errno == socket.EAI_NONAME
 
-    def ask(self) -> None:
+    def start_look_up(self) -> None:
         """
         Start a look-up on a new thread, unless a look-up is in progress or has just been started.
 
         If no thread can be started and no address is known, do the look-up on the calling thread.
         """
         is_in_progress = self._thread is not None and self._thread.is_alive()
-        if not (self._is_literal or is_in_progress or now() < self._asked_at + AT_ONCE_S):
-            self._asked_at = now()
+        if not (self._is_literal or is_in_progress or now() < self._started_at + AT_ONCE_S):
+            self._started_at = now()
             self._thread = None
             thread = threading.Thread(target=self._look_up, name="zkcoord-dns", daemon=True)
             with suppress(RuntimeError):  # the system has no thread left
@@ -66,7 +66,7 @@ class _HostName:
     def wait(self, timeout_s: float) -> None:
         """Wait for the latest look-up, at most until `timeout_s` after its start."""
         if self._thread is not None:
-            self._thread.join(max(0.0, self._asked_at + timeout_s - now()))
+            self._thread.join(max(0.0, self._started_at + timeout_s - now()))
 
     def _look_up(self) -> None:
         """Query DNS, which blocks, and update `ips` and `error`. Log it if the host has lost one of its addresses."""
@@ -93,7 +93,7 @@ class AddressBook:
     """
 
     def __init__(self, first_timeout_s: float) -> None:
-        self._patience_s = first_timeout_s
+        self._first_timeout_s = first_timeout_s
         self._names: dict[tuple[str, int], _HostName] = {}
 
     def addresses_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:
@@ -102,11 +102,11 @@ class AddressBook:
         address.
         """
         is_none_known = not any(name.ips for name in self._names.values())
-        names = [self._name(host.strip(), port) for host, port in hosts]
+        names = [self._host_name(host.strip(), port) for host, port in hosts]
         for name in names:
-            name.ask()
+            name.start_look_up()
         for name in names:
-            name.wait(self._patience_s if is_none_known else AT_ONCE_S)
+            name.wait(self._first_timeout_s if is_none_known else AT_ONCE_S)
             if not name.ips:
                 logger.warning("Cannot resolve %s: %s", name.host, name.error or "DNS has not answered yet")
         # If DNS works and denies a name, its old address may belong to another machine by now.
@@ -120,13 +120,13 @@ class AddressBook:
         """
         Return `address`, a pair of IP address and port; or a new address of `host`, if the host is known to have moved.
         """
-        name = self._name(host, address[1])
-        name.ask()
+        name = self._host_name(host, address[1])
+        name.start_look_up()
         name.wait(AT_ONCE_S)
         ips = name.ips
         return address if not ips or address[0] in ips else (random.choice(ips), address[1])
 
-    def _name(self, host: str, port: int) -> _HostName:
+    def _host_name(self, host: str, port: int) -> _HostName:
         """Return the `_HostName` for a host and port, which is created at its first use."""
         if (host, port) not in self._names:
             self._names[host, port] = _HostName(host, port)

@@ -34,7 +34,7 @@ FOR_OWN_LOOP = """
 
 
 @cache
-def _missing() -> frozenset[str]:
+def _missing_names() -> frozenset[str]:
     """Return the required and optional private names that the installed kazoo lacks."""
     client = KazooClient()  # never started
     missing = {name for name in ("AUTH_XID", "WATCH_XID") if not hasattr(connection, name)}
@@ -49,8 +49,8 @@ def _missing() -> frozenset[str]:
 @cache
 def check() -> None:
     """Raise `ConfigError` if locks cannot work with this kazoo."""
-    if missing := _missing().difference(FOR_OWN_LOOP):
-        raise _unfit(f"it has no {', '.join(sorted(missing))}")
+    if missing := _missing_names().difference(FOR_OWN_LOOP):
+        raise _incompatible_error(f"it has no {', '.join(sorted(missing))}")
     if __version__ != TESTED_VERSION:
         from zkcoord._stores.zookeeper.kazoo.self_test import run_self_test
 
@@ -60,10 +60,10 @@ def check() -> None:
             raise
         except Exception as error:
             signals.reraise_if_from_handler(error)
-            raise _unfit(f"its connection works in another way: {error!r}") from error
+            raise _incompatible_error(f"its connection works in another way: {error!r}") from error
 
 
-def _unfit(reason: str) -> ConfigError:
+def _incompatible_error(reason: str) -> ConfigError:
     """Return the error that says why zkcoord cannot use the installed kazoo, and what to install."""
     return ConfigError(
         f"zkcoord cannot use kazoo {__version__} ({reason}): pip install kazoo=={TESTED_VERSION}, or upgrade zkcoord"
@@ -76,4 +76,4 @@ def allows_own_loop() -> bool:
 
     That is only allowed with the tested release, because `self_test` does not cover it.
     """
-    return __version__ == TESTED_VERSION and not _missing()
+    return __version__ == TESTED_VERSION and not _missing_names()

@@ -38,7 +38,7 @@ from zkcoord._stores.zookeeper.kazoo.servers import ServerOrder
 from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 
 #: A socket with one of these events counts as ready: the next read or write raises the error.
-_FAILED = _platform.POLL_FAILED
+_FAILURE_EVENTS = _platform.POLL_FAILED
 
 #: How long a new client waits for one of several hosts to accept TCP, in seconds. It is short because the client's
 #: first lock is waiting, perhaps with a short timeout. `ServerOrder.begin_attempt` says which attempts have this
@@ -151,7 +151,7 @@ class QuickHandler(SequentialThreadingHandler):
         readable.
         """
         if kwargs or not _platform.has_poll():
-            if args and (decrypted := _decrypted(args[0])):
+            if args and (decrypted := _with_buffered_tls_data(args[0])):
                 return decrypted, [], []
             return SequentialThreadingHandler.select(self, *args, **kwargs)
         return _poll(*args)
@@ -252,7 +252,7 @@ class OwnedClientHandler(QuickHandler):
         return ready
 
 
-def _decrypted(readers: Sequence[Any]) -> list[Any]:
+def _with_buffered_tls_data(readers: Sequence[Any]) -> list[Any]:
     """Return the sockets with data that the TLS layer has already received, and that the system no longer sees."""
     return [sock for sock in readers if isinstance(sock, ssl.SSLSocket) and sock.pending()]
 
@@ -279,13 +279,13 @@ def _poll(
         if sock in readers:
             mask |= select.POLLIN
             if isinstance(sock, ssl.SSLSocket) and sock.pending():
-                readable = _decrypted(readers)
+                readable = _with_buffered_tls_data(readers)
                 timeout_s = 0
         poller.register(descriptor, mask)
     for descriptor, events in poller.poll(None if timeout_s is None else max(0, timeout_s * 1000)):
         sock = sockets[descriptor]
-        if sock in readers and events & (select.POLLIN | _FAILED) and sock not in readable:
+        if sock in readers and events & (select.POLLIN | _FAILURE_EVENTS) and sock not in readable:
             readable.append(sock)
-        if sock in writers and events & (select.POLLOUT | _FAILED):
+        if sock in writers and events & (select.POLLOUT | _FAILURE_EVENTS):
             writable.append(sock)
     return readable, writable, []

@@ -31,7 +31,7 @@ _UNKNOWN_BYTES = 28
 _HASH_BYTES = 29
 
 #: Credentials of these schemes add no identity to an ACL. A certificate counts with or without an ``x509`` credential.
-_NAMELESS = ("ensemble", "ip", "x509")
+_SCHEMES_WITHOUT_IDENTITY = ("ensemble", "ip", "x509")
 
 #: The attributes of a subject that have a keyword, by their object identifiers.
 _KEYWORDS = {
@@ -50,7 +50,7 @@ _KEYWORDS = {
 _ENCODINGS = {12: "utf-8", 19: "ascii", 20: "latin-1", 22: "ascii", 30: "utf-16-be"}
 
 #: The tag of a certificate's first field, its version, which is optional.
-_VERSION = 0xA0
+_VERSION_TAG = 0xA0
 
 
 class Identities:
@@ -78,7 +78,7 @@ class Identities:
         for scheme, credential in list(client.auth_data):
             if scheme == "digest":
                 sizes.append(len(scheme) + len(credential.partition(":")[0].encode()) + _HASH_BYTES)
-            elif scheme not in _NAMELESS:
+            elif scheme not in _SCHEMES_WITHOUT_IDENTITY:
                 sizes.append(len(scheme) + _UNKNOWN_BYTES)
         if client.use_ssl and client.certfile:
             sizes.append(len("x509") + self._subject_bytes)
@@ -91,30 +91,30 @@ class Identities:
 def subject_of(pem: bytes) -> str:
     """Return the subject of a file's first certificate, as ZooKeeper writes it."""
     der = b64decode(re.findall(rb"(?m)^(?:\xef\xbb\xbf)?-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
-    signed_part, *_ = _parts(der)
+    signed_part, *_ = _child_elements(der)
     _serial, _algorithm, _issuer, _validity, subject, *_ = (
-        element for element in _parts(signed_part) if element[0] != _VERSION
+        element for element in _child_elements(signed_part) if element[0] != _VERSION_TAG
     )
-    names = ["+".join(map(_attribute, _parts(name))) for name in _parts(subject)]
+    names = ["+".join(map(_format_attribute, _child_elements(name))) for name in _child_elements(subject)]
     return ",".join(reversed(names))
 
 
-def _attribute(element: bytes) -> str:
+def _format_attribute(element: bytes) -> str:
     """
     Format one attribute of a subject, such as ``CN=alice``, from its DER element.
 
     The value is written in hexadecimal if the attribute has no keyword, or the value is not of a known string type.
     """
-    type_element, value = _parts(element)
-    identifier = _dotted(type_element[_content(type_element)])
+    type_element, value = _child_elements(element)
+    identifier = _decode_object_identifier(type_element[_content_slice(type_element)])
     if identifier not in _KEYWORDS or value[0] not in _ENCODINGS:
         return f"{_KEYWORDS.get(identifier, identifier)}=#{value.hex()}"
-    text = value[_content(value)].decode(_ENCODINGS[value[0]], "replace")
+    text = value[_content_slice(value)].decode(_ENCODINGS[value[0]], "replace")
     escaped = re.sub(r'[,=+<>#;"\\]|^ +| +$', lambda match: "\\" + "\\".join(match[0]), text)
     return f"{_KEYWORDS[identifier]}={escaped}"
 
 
-def _dotted(identifier: bytes) -> str:
+def _decode_object_identifier(identifier: bytes) -> str:
     """
     Decode a DER object identifier to a text such as ``2.5.4.3``.
 
@@ -130,16 +130,16 @@ def _dotted(identifier: bytes) -> str:
     return ".".join(map(str, [first, numbers[0] - 40 * first, *numbers[1:-1]]))
 
 
-def _parts(element: bytes) -> Iterator[bytes]:
+def _child_elements(element: bytes) -> Iterator[bytes]:
     """Yield the elements of a DER sequence or set."""
-    remaining = element[_content(element)]
+    remaining = element[_content_slice(element)]
     while remaining:
-        end = _content(remaining).stop
+        end = _content_slice(remaining).stop
         yield remaining[:end]
         remaining = remaining[end:]
 
 
-def _content(element: bytes) -> slice:
+def _content_slice(element: bytes) -> slice:
     """
     Return the slice of a DER element that is its content, which follows the tag and the length.
 

@@ -52,10 +52,10 @@ class KazooLog:
         # Not from `getLogger`, which would share the logger, and this client's filter, with other clients.
         self.logger: logging.Logger = _Logger("zkcoord.kazoo", level=logging.INFO)
         self.logger.parent = logging.getLogger("zkcoord")
-        self._named = logging.getLogger("zkcoord.kazoo")  # users set the level here
-        self.logger.addFilter(self._keep)
+        self._shared_logger = logging.getLogger("zkcoord.kazoo")  # users set the level here
+        self.logger.addFilter(self._filter_record)
 
-    def _keep(self, record: logging.LogRecord) -> bool:
+    def _filter_record(self, record: logging.LogRecord) -> bool:
         """
         Filter a record of kazoo: drop it if it is below INFO, and otherwise emit it through `write`.
 
@@ -71,7 +71,7 @@ class KazooLog:
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
             record.levelno = logging.INFO
             record.levelname = "INFO"
-        if self._named.isEnabledFor(record.levelno):
+        if self._shared_logger.isEnabledFor(record.levelno):
             vars(record).update(as_event("kazoo.message"))
             self._write(partial(self.logger.callHandlers, record))
         return False

@@ -21,13 +21,13 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
     """
     data = settings.read_file("ca", ca)
     message_start = f"ca={ca!r} is not a PEM file with certificates: it"
-    if flaw := _flaw(data):
+    if flaw := _describe_flaw(data):
         raise ConfigError(f"{message_start} {flaw}")
     try:
         context.load_verify_locations(ca)
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{message_start} {_lack(data, 'CERTIFICATE') or f'is damaged ({error})'}"
+            f"{message_start} {_describe_missing_line(data, 'CERTIFICATE') or f'is damaged ({error})'}"
         ) from error
 
 
@@ -48,7 +48,7 @@ def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password
         problem = getattr(error, "strerror", None) or type(error).__name__
     message = f"certfile={certfile!r} and keyfile={keyfile!r} are not PEM files that belong together"
     for name, data, label in (("certfile", certificate, "CERTIFICATE"), ("keyfile", key, "PRIVATE KEY")):
-        if flaw := _flaw(data) or _lack(data, label):
+        if flaw := _describe_flaw(data) or _describe_missing_line(data, label):
             raise ConfigError(f"{message}: {name} {flaw}")
     if b"ENCRYPTED" in key:
         message += ", or keyfile_password does not match"
@@ -57,7 +57,7 @@ def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password
     raise ConfigError(f"{message}: {problem}")
 
 
-def _lack(data: bytes, label: str) -> str:
+def _describe_missing_line(data: bytes, label: str) -> str:
     """Describe which BEGIN or END line for `label`, such as ``CERTIFICATE``, the data lacks; empty if it has both."""
     for boundary in ("BEGIN", "END"):
         if not re.search(f"-----{boundary} [A-Z ]*{label}-----".encode(), data):
@@ -65,7 +65,7 @@ def _lack(data: bytes, label: str) -> str:
     return ""
 
 
-def _flaw(data: bytes) -> str:
+def _describe_flaw(data: bytes) -> str:
     """Describe what keeps OpenSSL from reading all of a PEM file's data; empty if no known flaw is found."""
     data = re.sub(rb"(?m)^[ \t]*#[^\r\n]*", b"#", data.removeprefix(codecs.BOM_UTF8))  # comments do no harm
     for pattern, description in (

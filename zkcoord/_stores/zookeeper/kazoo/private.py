@@ -28,11 +28,11 @@ from zkcoord._stores.zookeeper.kazoo.records import full_path
 NONBLOCKING_SEND_FLAGS: int = _platform.MSG_DONTWAIT | _platform.MSG_NOSIGNAL
 
 #: In these states, kazoo fails a new request at once.
-_REFUSING = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
+_REFUSING_STATES = (KeeperState.AUTH_FAILED, KeeperState.CLOSED, KeeperState.EXPIRED_SESSION)
 
 #: With more requests queued than this, wake-ups are sent in bulk. A few hundred single bytes fill kazoo's socket, and
 #: then its own ``stop()`` could block forever.
-_MOST_SINGLE_WAKES = 64
+_MAX_SINGLE_WAKES = 64
 
 
 def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
@@ -54,11 +54,13 @@ def restore_call(client: KazooClient) -> None:
     if getattr(client._call, "func", None) is _enqueue:
         del vars(client)["_call"]
     if (count := len(client._queue)) and not wake(client, count):
-        thread = threading.Thread(target=_wake_surely, args=(client, count), name="zkcoord-wake", daemon=True)
+        thread = threading.Thread(
+            target=_wake_blocking, args=(client, count), name="zkcoord-wake", daemon=True
+        )
         process.start(thread)
 
 
-def _wake_surely(client: KazooClient, count: int) -> None:
+def _wake_blocking(client: KazooClient, count: int) -> None:
     """Wake the connection thread for `count` requests. Unlike `wake`, block while the socket's buffer is full."""
     wake_socket = client._connection._write_sock
     if wake_socket is not None:
@@ -75,12 +77,12 @@ def _enqueue(
     kazoo later sets the reply on `async_result`. If the thread is not woken here, even because of an exception,
     `wake_later` is called. In a state in which the client refuses requests, kazoo's own method fails the request.
     """
-    if client.client_state in _REFUSING:
+    if client.client_state in _REFUSING_STATES:
         return type(client)._call(client, request, async_result)
     is_woken = False
     try:
         client._queue.append((request, async_result))
-        is_woken = len(client._queue) <= _MOST_SINGLE_WAKES and wake(client)
+        is_woken = len(client._queue) <= _MAX_SINGLE_WAKES and wake(client)
     finally:
         if not is_woken:
             wake_later()

@@ -22,13 +22,13 @@ from zkcoord._stores.zookeeper.kazoo import private
 from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler
 
 #: The timeout for each wait in the test, in seconds. Only a kazoo that fails the test reaches it.
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 
 #: The session id that the fake server assigns.
-_SESSION = 17
+_SESSION_ID = 17
 #: The session timeout that the client requests, and the one that the fake server grants, in seconds.
-_ASKED_S = 120
-_GRANTED_S = 90
+_REQUESTED_TIMEOUT_S = 120
+_GRANTED_TIMEOUT_S = 90
 #: ZooKeeper's operation code for ``getData``.
 _GET_DATA = 4
 
@@ -37,18 +37,18 @@ def run_self_test() -> None:
     """Raise an exception unless kazoo connects, sends requests and reads replies as `session.borrowed` expects."""
     client_end, server_end = socket.socketpair()
     with client_end, server_end:
-        server_end.settimeout(_PATIENCE_S)
-        handler: Any = OwnedClientHandler(_PATIENCE_S)
+        server_end.settimeout(_TIMEOUT_S)
+        handler: Any = OwnedClientHandler(_TIMEOUT_S)
         handler.create_connection = lambda *_, **__: client_end
         silent_logger = logging.Logger("rehearsal", logging.CRITICAL + 1)
         client = KazooClient(
-            timeout=_ASKED_S,
+            timeout=_REQUESTED_TIMEOUT_S,
             handler=handler,
             logger=silent_logger,
             connection_retry={"max_tries": 0, "sleep_func": handler.sleep_func},
         )
         try:
-            _play(client, server_end)
+            _act_as_server(client, server_end)
         except (TimeoutError, ConnectionError) as error:
             raise ValueError("it does not send a request") from error
         finally:
@@ -58,7 +58,7 @@ def run_self_test() -> None:
                 client.close()
 
 
-def _play(client: Any, server: socket.socket) -> None:
+def _act_as_server(client: Any, server: socket.socket) -> None:
     """
     Start the client, and act as its server for the handshake and two requests.
 
@@ -67,17 +67,17 @@ def _play(client: Any, server: socket.socket) -> None:
     connect_calls, send_calls, read_calls = (
         _spy(client._connection, method_name) for method_name in ("_connect", "_send_request", "_read_header")
     )
-    _expect("_session_timeout", private.requested_timeout_s(client) == _ASKED_S)
+    _expect("_session_timeout", private.requested_timeout_s(client) == _REQUESTED_TIMEOUT_S)
     _expect("_queue, _pending", type(client._queue) is type(client._pending) is deque)
     _expect("_data_watchers, _child_watchers", client._data_watchers == client._child_watchers == {})
     client.start_async()
     _receive(server)
     # The reply to the handshake: protocol version, timeout, session id, the password's length and bytes, and read-only.
-    _send(server, struct.pack(">iiqi16s?", 0, _GRANTED_S * 1000, _SESSION, 16, b"", False))
+    _send(server, struct.pack(">iiqi16s?", 0, _GRANTED_TIMEOUT_S * 1000, _SESSION_ID, 16, b"", False))
     # kazoo's read timeout is two thirds of the granted session timeout. All of zkcoord's deadlines are derived from it,
     # as `_connect` returns it in milliseconds, or as `_send_request` receives it in seconds.
-    _expect("_connect", math.isclose(_next(connect_calls)[1][0] * 1.5 / 1000, _GRANTED_S))
-    _expect("_session_id", client._session_id == _SESSION)
+    _expect("_connect", math.isclose(_next_item(connect_calls)[1][0] * 1.5 / 1000, _GRANTED_TIMEOUT_S))
+    _expect("_session_id", client._session_id == _SESSION_ID)
     _expect("_live, _stopped", private.is_live(client) and not private.is_stopped(client))
     _expect("_connection_routine", client._connection._connection_routine in threading.enumerate())
 
@@ -92,13 +92,13 @@ def _play(client: Any, server: socket.socket) -> None:
     private.wake(client)
     for _ in range(2):
         xid = int.from_bytes(_receive(server)[:4])
-        _expect("_send_request", math.isclose(_next(send_calls)[0][0] * 1.5, _GRANTED_S))
+        _expect("_send_request", math.isclose(_next_item(send_calls)[0][0] * 1.5, _GRANTED_TIMEOUT_S))
         _expect("_pending", client._pending[0][0] is request)
         # The reply: xid, zxid and error code, and then the body.
         _send(server, struct.pack(">iqi", xid, 1, 0) + b"!")
-        header, data, offset = _next(read_calls)[1][:3]
+        header, data, offset = _next_item(read_calls)[1][:3]
         _expect("_read_header", (header.xid, data[offset:]) == (xid, b"!"))
-        _expect("_call", _next(replies) == b"!")
+        _expect("_call", _next_item(replies) == b"!")
 
 
 def _spy(connection: object, name: str) -> SimpleQueue[Any]:
@@ -121,9 +121,9 @@ def _expect(names: str, is_right: bool) -> None:
         raise ValueError(names)
 
 
-def _next(queue: SimpleQueue[Any]) -> Any:
+def _next_item(queue: SimpleQueue[Any]) -> Any:
     """Return the queue's next item; raise `queue.Empty` if none arrives in time."""
-    return clock.get_until(queue, clock.now() + _PATIENCE_S)
+    return clock.get_until(queue, clock.now() + _TIMEOUT_S)
 
 
 def _send(server: socket.socket, frame: bytes) -> None:

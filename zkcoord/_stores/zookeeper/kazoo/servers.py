@@ -7,9 +7,9 @@ from collections.abc import Hashable
 Address = tuple[str, str, int]
 
 #: This many requests for a new session may stay unanswered by chance.
-_BY_CHANCE = 2
+_MAX_UNANSWERED_BY_CHANCE = 2
 #: If the servers seem slow, a client waits this many connect timeouts for a new session.
-_PATIENT = 4
+_SLOW_TIMEOUT_MULTIPLIER = 4
 
 
 class ServerOrder:
@@ -25,8 +25,8 @@ class ServerOrder:
         self.has_other_address: bool = False
         self.latest: Address | None = None
         self._attempts = 0
-        self._most_dead = 0  # how many of the first attempts get a shorter timeout
-        self._minority = 0  # half the number of servers, rounded down
+        self._max_hurried_attempts = 0  # how many of the first attempts get a shorter timeout
+        self._minority_size = 0  # half the number of servers, rounded down
         # How many requests for a new session each server has left unanswered since the latest connection.
         self._unanswered: Counter[Hashable] = Counter()
 
@@ -39,8 +39,11 @@ class ServerOrder:
         the wait is longer once a majority has not answered. A minority that does not answer may just be frozen, and
         gets the usual timeout.
         """
-        is_slow = len(self._unanswered) > self._minority and self._unanswered.total() > _BY_CHANCE
-        return _PATIENT if is_slow else 1
+        is_slow = (
+            len(self._unanswered) > self._minority_size
+            and self._unanswered.total() > _MAX_UNANSWERED_BY_CHANCE
+        )
+        return _SLOW_TIMEOUT_MULTIPLIER if is_slow else 1
 
     def record_no_reply(self, server: Hashable) -> None:
         """Record that a server has accepted the connection, but not answered a request for a new session in time."""
@@ -59,7 +62,7 @@ class ServerOrder:
         quorum. If the next address is slow too, the network is slow.
         """
         self._attempts += 1
-        return self.latest is None and self._attempts <= self._most_dead
+        return self.latest is None and self._attempts <= self._max_hurried_attempts
 
     def in_order(self, addresses: list[Address]) -> list[Address]:
         """
@@ -74,6 +77,6 @@ class ServerOrder:
         names = {(host, port) for host, _, port in addresses}
         server_count = max(len(names), ipv6_count, len(servers) - ipv6_count)
         self.has_other_address = server_count > 1
-        self._minority = server_count // 2
-        self._most_dead = len(addresses) // 2 if self.has_other_address else 0
+        self._minority_size = server_count // 2
+        self._max_hurried_attempts = len(addresses) // 2 if self.has_other_address else 0
         return sorted(addresses, key=lambda address: address == self.latest)

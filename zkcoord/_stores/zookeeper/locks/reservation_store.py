@@ -35,17 +35,17 @@ from zkcoord._lock.reservation_records import (
 from zkcoord._runtime import clock
 from zkcoord._stores.zookeeper.coordinator.coordinator import Coordinator
 from zkcoord._stores.zookeeper.locks.grant import ZkGrant
-from zkcoord._stores.zookeeper.locks.store import ZkStore, _rest_of
+from zkcoord._stores.zookeeper.locks.store import ZkStore, _remaining_deadline
 from zkcoord._stores.zookeeper.monitoring.requests import data_requests
 from zkcoord._stores.zookeeper.monitoring.unreadable import collecting_unreadable
 from zkcoord._stores.zookeeper.znodes import calls as znodes
 from zkcoord.errors import ConfigError, GrantLostError
 
 #: The maximum number of sibling paths whose records `sample_nearby_records` reads.
-_SAMPLE = 8
+_MAX_SAMPLED_SIBLINGS = 8
 
 #: A sample lists no directory with more children than this, since a server can only list all of them at once.
-_MOST_LISTED = 2_000
+_MAX_LISTED = 2_000
 
 _random = random.SystemRandom()
 
@@ -74,7 +74,7 @@ class ZkReservationStore(ZkStore):
         if purpose == "take":
             reads += [KazooClient.get_async]
         names, *directory_reads = znodes.read_all(
-            [(path, read) for read in reads], self._client, _rest_of(deadline)
+            [(path, read) for read in reads], self._client, _remaining_deadline(deadline)
         )
         if directory_reads and directory_reads[0]:  # the directory was read, and exists
             directory_data, _ = directory_reads[0]
@@ -82,7 +82,7 @@ class ZkReservationStore(ZkStore):
                 raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
         paths = [child for child in children if is_reservation_record(child)]
-        records = self._records(paths, deadline)
+        records = self._read_records_at(paths, deadline)
         try:
             return RecordsSnapshot(records, 0 if purpose == "give back" else self._now_ms(records, deadline))
         except ConfigError:  # these credentials may only read
@@ -90,11 +90,11 @@ class ZkReservationStore(ZkStore):
                 raise
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
-    def _records(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
+    def _read_records_at(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
         """
         Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests.
         """
-        batches = znodes.read_all(data_requests(paths), self._client, _rest_of(deadline))
+        batches = znodes.read_all(data_requests(paths), self._client, _remaining_deadline(deadline))
         records = {}
         for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
             if not isinstance(reply, Exception):
@@ -118,7 +118,7 @@ class ZkReservationStore(ZkStore):
             writes.check(join(self._path, grant.name), -1)
             writes.create(path, data)
 
-        if not znodes.transaction(write, client=self._client, timeout=_rest_of(deadline)):
+        if not znodes.transaction(write, client=self._client, timeout=_remaining_deadline(deadline)):
             raise GrantLostError(self._path, grant.token, LossReason.DELETED.value)
 
     def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
@@ -132,7 +132,7 @@ class ZkReservationStore(ZkStore):
             writes.set_data(path, b"", expected.version)  # checks the version, and its result shows the time
             writes.delete(path)
 
-        results = znodes.transaction_results(write, self._client, _rest_of(deadline))
+        results = znodes.transaction_results(write, self._client, _remaining_deadline(deadline))
         return None if results is None else int(results[0].mtime)
 
     def for_lock(self, lock_path: str) -> ZkStore:
@@ -155,22 +155,24 @@ class ZkReservationStore(ZkStore):
         """
         Return the records of a few random reservations with the same parent path as this one, and the server's time.
         """
-        siblings = self._below([parent(parent(self._path))], deadline)
-        children = self._below(_random.sample(siblings, min(len(siblings), _SAMPLE)), deadline)
-        nodes = self._each(KazooClient.get_async, filter(is_reservation_record, children), deadline)
+        siblings = self._child_paths([parent(parent(self._path))], deadline)
+        children = self._child_paths(
+            _random.sample(siblings, min(len(siblings), _MAX_SAMPLED_SIBLINGS)), deadline
+        )
+        nodes = self._read_each(KazooClient.get_async, filter(is_reservation_record, children), deadline)
         records = {
             path: StoredRecord(data or b"", stat.version, stat.mtime) for path, (data, stat) in nodes.items()
         }
         return RecordsSnapshot(records, self._now_ms(records, deadline))
 
-    def _below(self, paths: list[str], deadline: SharedDeadline) -> list[str]:
+    def _child_paths(self, paths: list[str], deadline: SharedDeadline) -> list[str]:
         """Return the paths of the children of the directories at `paths`. Very large directories are left out."""
-        stats = self._each(KazooClient.exists_async, paths, deadline)
-        small_directories = (path for path, stat in stats.items() if 0 < stat.numChildren <= _MOST_LISTED)
-        listings = self._each(KazooClient.get_children_async, small_directories, deadline)
+        stats = self._read_each(KazooClient.exists_async, paths, deadline)
+        small_directories = (path for path, stat in stats.items() if 0 < stat.numChildren <= _MAX_LISTED)
+        listings = self._read_each(KazooClient.get_children_async, small_directories, deadline)
         return [join(path, name) for path, names in listings.items() for name in names]
 
-    def _each(
+    def _read_each(
         self, read: Callable[..., Any], paths: Iterable[str], deadline: SharedDeadline
     ) -> dict[str, Any]:
         """
@@ -180,7 +182,9 @@ class ZkReservationStore(ZkStore):
         """
         requests = [(path, read) for path in paths]
         with collecting_unreadable(set()):
-            replies = znodes.read_all(requests, self._client, _rest_of(deadline), (NoNodeError, NoAuthError))
+            replies = znodes.read_all(
+                requests, self._client, _remaining_deadline(deadline), (NoNodeError, NoAuthError)
+            )
         return {path: reply for (path, _), reply in zip(requests, replies, strict=True) if reply}
 
     def _now_ms(self, records: dict[str, StoredRecord], deadline: SharedDeadline) -> int:
@@ -199,5 +203,5 @@ class ZkReservationStore(ZkStore):
             writes.set_data(probe, b"")
             writes.delete(probe)
 
-        results = znodes.transaction_results(write, self._client, _rest_of(deadline))
+        results = znodes.transaction_results(write, self._client, _remaining_deadline(deadline))
         return 0 if results is None else int(results[1].mtime)

@@ -129,7 +129,7 @@ class ZkSemaphore(QueueLock):
         """
         deadline = Deadline(seconds("timeout", timeout, is_positive=True))
         znode = znodes.get(self.path, client=self._coordinator(), timeout=deadline)
-        limit = self._check_record(znode.data if znode else b"") or self._spec.rule.limit
+        limit = self._decode_valid_limit(znode.data if znode else b"") or self._spec.rule.limit
         if limit is None:
             limit = self._restore_limit(deadline)
         elif self._spec.rule.limit is None:
@@ -170,9 +170,9 @@ class ZkSemaphore(QueueLock):
         while not is_written:
             znode = znodes.get(self.path, client=self._coordinator(), timeout=deadline)
             if znode is None or not znode.data:
-                self._create(limit, deadline)
+                self._store_first_limit(limit, deadline)
                 continue
-            self._check_record(znode.data)
+            self._decode_valid_limit(znode.data)
             is_written = znodes.replace(
                 self.path, znode, encode_limit(limit), client=self._coordinator(), timeout=deadline
             )
@@ -202,11 +202,11 @@ class ZkSemaphore(QueueLock):
         """Store and return the limit that this client last saw, since the server has lost it. None if it saw none."""
         limit = (session_of(self._coordinator())).limits.get(self.path)
         if limit is not None:
-            self._create(limit, deadline)
+            self._store_first_limit(limit, deadline)
             log.warning("semaphore.limit_restored", path=self.path, permits=limit)
         return limit
 
-    def _create(self, limit: int, deadline: Deadline) -> None:
+    def _store_first_limit(self, limit: int, deadline: Deadline) -> None:
         """
         Try once to store a first limit. Raise `ConfigError` if the path has children that are not a semaphore's.
 
@@ -242,7 +242,7 @@ class ZkSemaphore(QueueLock):
         weighted._waiting = self._waiting
         return weighted
 
-    def _check_record(self, data: bytes) -> int | None:
+    def _decode_valid_limit(self, data: bytes) -> int | None:
         """Return the limit in the znode's data; None if it has no data. Raise `ConfigError` if it has other data."""
         limit = decode_limit(data)
         if limit == 0:

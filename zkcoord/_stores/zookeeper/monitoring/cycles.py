@@ -86,17 +86,17 @@ class _Scan:
     exceed those permits, and resumes when enough of them turn out not to be stuck.
     """
 
-    line: BlockerList
+    blocker_list: BlockerList
     # `permits_for_others`, less the weights of the stuck blockers that were passed. It is negative while the scan
     # pauses.
-    room: int
+    available_permits: int
     passed: int = 0  # how many blockers were passed
     # The size of the prefix and the actor, for each wait that is still blocked. The largest prefix comes first.
     waiters: list[tuple[int, ActorKey]] = field(default_factory=list)
 
     def blocks(self, size: int) -> bool:
         """Return whether the stuck members among the first `size` blockers keep a waiter from continuing."""
-        return self.room < 0 and size >= self.passed
+        return self.available_permits < 0 and size >= self.passed
 
 
 class StuckActors:
@@ -111,11 +111,14 @@ class StuckActors:
         self.stuck = set(waits)
         self._waits = waits
         # For each actor, how many prefixes of its waits still block it. At 0, the actor is no longer stuck.
-        self._left = {key: sum(len(wait.ahead) for wait in actor_waits) for key, actor_waits in waits.items()}
+        self._blocking_prefix_counts = {
+            key: sum(len(wait.ahead) for wait in actor_waits) for key, actor_waits in waits.items()
+        }
         # For each stuck actor, the scans that have passed one of its members, each with that member's weight.
-        self._behind: dict[ActorKey, list[tuple[_Scan, int]]] = {}
+        self._scans_by_blocker: dict[ActorKey, list[tuple[_Scan, int]]] = {}
         self._scans: dict[tuple[BlockerList, int], _Scan] = {}  # by list and `permits_for_others`
-        # The cache of `_least_in`: the actors of each piece in descending order, by the list and the piece's end.
+        # The cache of `_smallest_keys_in`: the actors of each piece in descending order, by the list and the piece's
+        # end.
         self._pieces: dict[tuple[BlockerList, int], list[ActorKey]] = {}
         for key, actor_waits in waits.items():
             for wait in actor_waits:
@@ -125,11 +128,11 @@ class StuckActors:
                     ).waiters.append((size, key))
         for scan in self._scans.values():
             scan.waiters.sort(key=lambda waiter: -waiter[0])
-        self._go_on([(scan, 0) for scan in self._scans.values()])
+        self._advance_scans([(scan, 0) for scan in self._scans.values()])
 
     def free(self, keys: Iterable[ActorKey]) -> None:
         """Assume that these actors can continue: remove them from `stuck`, and then all actors that this unblocks."""
-        self._go_on([scan_and_weight for key in keys for scan_and_weight in self._remove(key)])
+        self._advance_scans([scan_and_weight for key in keys for scan_and_weight in self._remove(key)])
 
     def blocked(self, key: ActorKey) -> Iterator[tuple[WaitingMember, BlockerPrefix]]:
         """Yield each wait of an actor with each of its prefixes whose stuck members block it."""
@@ -142,11 +145,13 @@ class StuckActors:
         """Yield each blocked wait of an actor with the holders that it waits for, if there are any."""
         return ((wait, wait.holders) for wait, _ in self.blocked(key) if wait.holders.size)
 
-    def least_blocker(self, key: ActorKey) -> ActorKey:
+    def smallest_blocker_key(self, key: ActorKey) -> ActorKey:
         """Return the smallest key among the stuck actors that a stuck actor waits for."""
-        return min(blocker_key for _, prefix in self.blocked(key) for blocker_key in self._least_in(prefix))
+        return min(
+            blocker_key for _, prefix in self.blocked(key) for blocker_key in self._smallest_keys_in(prefix)
+        )
 
-    def _least_in(self, prefix: BlockerPrefix) -> Iterator[ActorKey]:
+    def _smallest_keys_in(self, prefix: BlockerPrefix) -> Iterator[ActorKey]:
         """
         Split a prefix into pieces, and yield the smallest key of a stuck actor in each piece that has one.
 
@@ -171,9 +176,9 @@ class StuckActors:
         free.
         """
         self.stuck.discard(key)
-        return self._behind.pop(key, [])
+        return self._scans_by_blocker.pop(key, [])
 
-    def _go_on(self, pending: list[tuple[_Scan, int]]) -> None:
+    def _advance_scans(self, pending: list[tuple[_Scan, int]]) -> None:
         """
         Give each scan its freed weight back, and advance it until it pauses or has no waiters left.
 
@@ -182,20 +187,20 @@ class StuckActors:
         """
         while pending:
             scan, freed_weight = pending.pop()
-            scan.room += freed_weight
-            while scan.room >= 0 and scan.waiters:
+            scan.available_permits += freed_weight
+            while scan.available_permits >= 0 and scan.waiters:
                 size, key = scan.waiters[-1]
                 if size <= scan.passed:
                     scan.waiters.pop()
-                    self._left[key] -= 1
-                    if not self._left[key]:
+                    self._blocking_prefix_counts[key] -= 1
+                    if not self._blocking_prefix_counts[key]:
                         pending += self._remove(key)
                     continue
-                _, actor, weight = scan.line.blockers[scan.passed]
+                _, actor, weight = scan.blocker_list.blockers[scan.passed]
                 scan.passed += 1
                 if actor.key in self.stuck:
-                    scan.room -= weight
-                    self._behind.setdefault(actor.key, []).append((scan, weight))
+                    scan.available_permits -= weight
+                    self._scans_by_blocker.setdefault(actor.key, []).append((scan, weight))
 
 
 def find_cycles(waits: Waits, freed: Iterable[ActorKey] = ()) -> list[Cycle]:
@@ -209,9 +214,9 @@ def find_cycles(waits: Waits, freed: Iterable[ActorKey] = ()) -> list[Cycle]:
     cycles = list[Cycle]()
     covered = set[ActorKey]()
     stuck_actors.free(freed)
-    walker = _Walker()
+    walker = _CycleFinder()
     starts = sorted(stuck_actors.stuck)
-    groups = _groups(stuck_actors)
+    groups = _holder_components(stuck_actors)
     for start in starts:
         if start in groups and start not in covered:
             cycles.append(walker.shortest(start, groups[start], stuck_actors.blocked_by_holders))
@@ -225,13 +230,13 @@ def find_cycles(waits: Waits, freed: Iterable[ActorKey] = ()) -> list[Cycle]:
             # Each stuck actor waits for another, so some actor is reached twice. That actor is in a cycle.
             while key not in visited:
                 visited.add(key)
-                key = stuck_actors.least_blocker(key)
+                key = stuck_actors.smallest_blocker_key(key)
             cycles.append(walker.shortest(key, stuck_actors.stuck, stuck_actors.blocked))
             stuck_actors.free(cycles[-1])
     return cycles
 
 
-def _groups(stuck_actors: StuckActors) -> dict[ActorKey, set[ActorKey]]:
+def _holder_components(stuck_actors: StuckActors) -> dict[ActorKey, set[ActorKey]]:
     """
     Return, for each actor in a cycle of waits for holders, its strongly connected component: the actors that it waits
     for and that wait for it, directly or not.
@@ -292,13 +297,13 @@ def _components[N: Hashable](starts: Iterable[N], following: Callable[[N], Itera
                 yield component
 
 
-class _Walker:
+class _CycleFinder:
     """
     Finds shortest cycles by breadth-first search. Between searches, it caches each actor's first index in each list.
     """
 
     def __init__(self) -> None:
-        self._places: dict[BlockerList, dict[ActorKey, int]] = {}
+        self._indexes_by_list: dict[BlockerList, dict[ActorKey, int]] = {}
 
     def shortest(
         self,
@@ -336,7 +341,7 @@ class _Walker:
             (key, wait, blocker_list.blockers[index])
             for key in reached()
             for wait, (blocker_list, size) in blocked(key)
-            if (index := self._places_in(blocker_list).get(start, size)) < size
+            if (index := self._first_indexes(blocker_list).get(start, size)) < size
         )
         edges = {key: (wait, blocker)}
         while key != start:
@@ -344,11 +349,11 @@ class _Walker:
             edges[key] = wait, blocker
         return dict(reversed(edges.items()))
 
-    def _places_in(self, blocker_list: BlockerList) -> dict[ActorKey, int]:
+    def _first_indexes(self, blocker_list: BlockerList) -> dict[ActorKey, int]:
         """Return the index of each actor's first member in a list."""
-        if blocker_list not in self._places:
-            self._places[blocker_list] = {
+        if blocker_list not in self._indexes_by_list:
+            self._indexes_by_list[blocker_list] = {
                 blocker.actor.key: index
                 for index, blocker in reversed(list(enumerate(blocker_list.blockers)))
             }
-        return self._places[blocker_list]
+        return self._indexes_by_list[blocker_list]

@@ -37,8 +37,8 @@ _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 _KEY_NAME = re.compile(r"(leader|master|primary|controller|active|owner|lock|mutex)\Z", re.IGNORECASE)
 
 #: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing.
-_LEASE = ParsedName("", "permit", 0, "kazoo")
-_KEY = ParsedName("", "key", 0, "ephemeral")
+_LEASE_PARSED_NAME = ParsedName("", "permit", 0, "kazoo")
+_KEY_PARSED_NAME = ParsedName("", "key", 0, "ephemeral")
 
 
 def read_any_lock(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
@@ -53,7 +53,9 @@ def read_any_lock(client: KazooClient, path: str, deadline: Deadline) -> tuple[M
     if "leases" in children:
         return _curator_semaphore(client, path, deadline)
     views = (
-        _kazoo_semaphores(client, {path: children}, deadline) if children else _keys(client, [path], deadline)
+        _kazoo_semaphores(client, {path: children}, deadline)
+        if children
+        else _read_keys(client, [path], deadline)
     )
     return next((view.members for view in views), ())
 
@@ -92,20 +94,22 @@ def iter_all_locks(
         views = [
             *locks_in(client, batch, deadline, with_waiters=with_waiters),
             *_kazoo_semaphores(client, batch, deadline),
-            *_keys(client, keys, deadline),
+            *_read_keys(client, keys, deadline),
             *(LockView(path, "semaphore", (), 0, limit) for path, limit in idle_limits(leaves).items()),
         ]
         yield from sorted(views, key=lambda view: view.path.split("/"))
 
 
-def _keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator[LockView]:
+def _read_keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator[LockView]:
     """Yield a lock with one holder for each of the paths that is an ephemeral znode, and not a member of a queue."""
     paths_by_member_key = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
     for member_key, (data, stat) in read_members(client, paths_by_member_key, deadline).items():
         _, name = member_key
         if stat.ephemeralOwner and parse_member(name) is None:  # a member of a queue may only be waiting
-            holder = member_from_znode(paths_by_member_key[member_key], name, _KEY, True, data, stat)
-            yield LockView(holder.path, _KEY.dialect, (holder,), 0)
+            holder = member_from_znode(
+                paths_by_member_key[member_key], name, _KEY_PARSED_NAME, True, data, stat
+            )
+            yield LockView(holder.path, _KEY_PARSED_NAME.dialect, (holder,), 0)
 
 
 def _kazoo_semaphores(
@@ -125,16 +129,17 @@ def _kazoo_semaphores(
                 continue
         lease_nodes = read_members(client, [(path, name) for name in leases[path]], deadline)
         holders = [
-            member_from_znode(*member_key, _LEASE, True, *node) for member_key, node in lease_nodes.items()
+            member_from_znode(*member_key, _LEASE_PARSED_NAME, True, *node)
+            for member_key, node in lease_nodes.items()
         ]
         holders.sort(key=lambda holder: holder.token)
         waiters = (
-            [_waiting(member) for member in read_queue(client, lock_path, timeout=deadline)]
+            [_as_waiter(member) for member in read_queue(client, lock_path, timeout=deadline)]
             if waiter_names
             else []
         )
         if holders or waiters:
-            yield LockView(path, _LEASE.dialect, (*holders, *waiters), len(waiters))
+            yield LockView(path, _LEASE_PARSED_NAME.dialect, (*holders, *waiters), len(waiters))
 
 
 def _curator_semaphore(client: KazooClient, path: str, deadline: Deadline) -> tuple[Member, ...]:
@@ -147,10 +152,10 @@ def _curator_semaphore(client: KazooClient, path: str, deadline: Deadline) -> tu
     # a holder yet.
     if waiters and leases[-1].session == waiters[0].session and leases[-1].token > waiters[0].token:
         leases.pop()
-    return (*leases, *map(_waiting, waiters))
+    return (*leases, *map(_as_waiter, waiters))
 
 
-def _waiting(member: Member) -> Member:
+def _as_waiter(member: Member) -> Member:
     """Return a member of a semaphore's inner lock as a waiter. kazoo writes the ``repr`` of its identifier there."""
     label = re.sub(r"\Ab'(.*)'\Z", r"\1", member.label or "")
     return replace(member, kind="permit", holds=False, label=label or None)

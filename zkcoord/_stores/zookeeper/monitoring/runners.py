@@ -28,13 +28,13 @@ CACHE_SIZE = 65_536
 
 #: Matches names that only one task has: asyncio's default, zkcoord's, and numbered ones. anyio, in contrast, names a
 #: task after its function.
-_OWN_NAME = re.compile(r"Task-|zkcoord-|[^.]*[-_ ]\d+\Z")
+_UNIQUE_TASK_NAME = re.compile(r"Task-|zkcoord-|[^.]*[-_ ]\d+\Z")
 
 #: The beginnings of the owners of leaders and jobs, whose thread does their work until it releases the lock.
-_WORKING_OWNERS = (ELECTION_OWNER_PREFIX, "slot-")
+_WORKING_OWNER_PREFIXES = (ELECTION_OWNER_PREFIX, "slot-")
 
 #: The beginnings of the names of threads to which an event loop gives single steps of many requests.
-_LOOP_HELPERS = ("asyncio_", "uvloop_", "AnyIO worker thread")
+_LOOP_HELPER_PREFIXES = ("asyncio_", "uvloop_", "AnyIO worker thread")
 
 #: Host, boot and process id.
 type ProcessId = tuple[str, ...]
@@ -61,20 +61,20 @@ class WaitersByRunner:
         # The paths that each process waits for, in order.
         self._by_process: dict[ProcessId, dict[str, None]] = {}
         # For each process of `zkcoord run` or `zkcoord cron`, the paths that its commands wait for, in order.
-        self._under: dict[ProcessId, dict[str, None]] = {}
+        self._by_outer_process: dict[ProcessId, dict[str, None]] = {}
         # The runners that wait for several owners. A real runner waits for one owner at a time, so these are tasks that
         # share a name, as they do under anyio.
-        self._shared: set[Runner] = set()
+        self._ambiguous_runners: set[Runner] = set()
         owners: dict[Runner, object] = {}
         for waiter, owner in waiters:
             if (runner := _runner(waiter.raw)) is None:
                 continue
             if owners.setdefault(runner, owner) != owner:
-                self._shared.add(runner)
+                self._ambiguous_runners.add(runner)
             self._by_runner.setdefault(runner, {}).setdefault(waiter.owner, []).append(waiter)
             self._by_process.setdefault(runner.process, {})[waiter.path] = None
             for pid in outer_run_pids_in(waiter.raw):
-                self._under.setdefault((*runner.process[:2], str(pid)), {})[waiter.path] = None
+                self._by_outer_process.setdefault((*runner.process[:2], str(pid)), {})[waiter.path] = None
 
     def linked_waiters(self, holder: Member) -> list[Member]:
         """
@@ -82,11 +82,11 @@ class WaitersByRunner:
 
         A wait for the holder's own lock does not count: that is how a dispatcher takes a lock for its next worker.
         """
-        return [waiter for waiter in self._of_runner(holder) if waiter.path != holder.path]
+        return [waiter for waiter in self._waiters_of_runner(holder) if waiter.path != holder.path]
 
     def waits_for_itself(self, holder: Member) -> bool:
         """Return whether a holder's runner waits for the same lock, under another owner."""
-        return any(waiter.path == holder.path for waiter in self._of_runner(holder))
+        return any(waiter.path == holder.path for waiter in self._waiters_of_runner(holder))
 
     def possibly_related_paths(self, holder: Member) -> list[str]:
         """
@@ -99,9 +99,9 @@ class WaitersByRunner:
         if runner is None or holder.lingering_since:
             return []
         same_process_paths = self._by_process.get(runner.process, {}) if holder.owner else {}
-        return list(same_process_paths | self._under.get(runner.process, {}))
+        return list(same_process_paths | self._by_outer_process.get(runner.process, {}))
 
-    def _of_runner(self, holder: Member) -> list[Member]:
+    def _waiters_of_runner(self, holder: Member) -> list[Member]:
         """
         Return the members through which a holder's runner waits under another owner, for any lock.
 
@@ -115,7 +115,7 @@ class WaitersByRunner:
             runners.add(runner._replace(task=leader_task_name(holder.path)))
         groups = (
             group
-            for candidate in runners - self._shared
+            for candidate in runners - self._ambiguous_runners
             for group in self._by_runner.get(candidate, {}).items()
         )
         return [waiter for owner, waiters in groups if owner != holder.owner for waiter in waiters]
@@ -132,10 +132,10 @@ def may_serve_many_requests(holder: Member, waiter: Member) -> bool:
     if runner is None:
         return False
     if runner.task is None:
-        return runner.thread[1].startswith(_LOOP_HELPERS) and not (holder.owner or "").startswith(
-            _WORKING_OWNERS
+        return runner.thread[1].startswith(_LOOP_HELPER_PREFIXES) and not (holder.owner or "").startswith(
+            _WORKING_OWNER_PREFIXES
         )
-    return not _OWN_NAME.match(runner.task)
+    return not _UNIQUE_TASK_NAME.match(runner.task)
 
 
 @lru_cache(maxsize=CACHE_SIZE)

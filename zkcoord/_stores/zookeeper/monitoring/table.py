@@ -26,7 +26,7 @@ from zkcoord._stores.zookeeper.monitoring.deadlocks import DeadlockEdge, WaitGra
 MemberKey = tuple[str, str]
 
 #: Identifies a session or a process.
-type Who = tuple[object, ...]
+type SessionOrProcess = tuple[object, ...]
 
 
 @dataclass(unsafe_hash=True)
@@ -52,14 +52,14 @@ class LockRow:
         return search_text(self.path, self.members)
 
     @cached_property
-    def whose(self) -> tuple[Who, ...]:
+    def sessions_and_processes(self) -> tuple[SessionOrProcess, ...]:
         """
         The session and the process of each member, and the `zkcoord run` processes around it, with repetitions.
 
         It is empty if there are several members, and all that is known is their one common session. That session would
         seem to wait for itself.
         """
-        identities: list[Who] = [("session", member.session) for member in self.members]
+        identities: list[SessionOrProcess] = [("session", member.session) for member in self.members]
         identities += [
             ("process", member.host, pid)
             for member in self.members
@@ -75,26 +75,32 @@ class _QueueMembers:
 
     names: dict[str, ParsedName] = field(default_factory=dict)  # all members, oldest first
     limit: int | None = None  # of a semaphore
-    known: dict[str, Member] = field(default_factory=dict)  # the members that were read
+    read_members: dict[str, Member] = field(default_factory=dict)  # the members that were read
     holders: frozenset[str] = frozenset()  # names of the holders
-    waited: frozenset[str] = frozenset()  # names of the waiters
-    granted: dict[str, datetime] = field(default_factory=dict)  # when a waiter was first seen as a holder
+    waiters: frozenset[str] = frozenset()  # names of the waiters
+    granted_at: dict[str, datetime] = field(default_factory=dict)  # when a waiter was first seen as a holder
 
-    def settle(self, now: datetime) -> None:
+    def update_holders(self, now: datetime) -> None:
         """
-        Work out the holders and waiters again, after `names` or `known` has changed.
+        Work out the holders and waiters again, after `names` or `read_members` has changed.
 
         Members that have left are dropped. A waiter that has become a holder counts as granted at `now`.
         """
         self.holders = holder_names(self.names, self.limit)
-        self.known = {name: member for name, member in self.known.items() if name in self.names}
-        self.granted = {name: granted_at for name, granted_at in self.granted.items() if name in self.holders}
-        self.granted |= {name: now for name in self.holders & self.waited if name not in self.granted}
-        self.waited = frozenset(self.names) - self.holders
+        self.read_members = {name: member for name, member in self.read_members.items() if name in self.names}
+        self.granted_at = {
+            name: granted_at for name, granted_at in self.granted_at.items() if name in self.holders
+        }
+        self.granted_at |= {name: now for name in self.holders & self.waiters if name not in self.granted_at}
+        self.waiters = frozenset(self.names) - self.holders
 
     def members(self) -> tuple[Member, ...]:
         """Return the members that were read, oldest first."""
-        return tuple(self._now(name, self.known[name]) for name in self.names if name in self.known)
+        return tuple(
+            self._with_current_state(name, self.read_members[name])
+            for name in self.names
+            if name in self.read_members
+        )
 
     def rows(self, path: str) -> Iterator[LockRow]:
         """Yield a row for each dialect among the members. `path` is the directory's path."""
@@ -118,7 +124,7 @@ class _QueueMembers:
                 self.limit,
             )
 
-    def _now(self, name: str, member: Member) -> Member:
+    def _with_current_state(self, name: str, member: Member) -> Member:
         """
         Return a member that was read earlier, with its current `holds`, `held_since` and `limit`.
 
@@ -126,7 +132,7 @@ class _QueueMembers:
         holder.
         """
         holds = name in self.holders
-        held_since = member.held_since or self.granted.get(name)
+        held_since = member.held_since or self.granted_at.get(name)
         limit = self.limit if self.names[name].marker == "permit-" else None
         if (holds, held_since, limit) == (member.holds, member.held_since, member.limit):
             return member
@@ -151,7 +157,7 @@ class LockTable:
         """Remove directories that no longer have members."""
         for path in paths:
             if self._queues.pop(path, None):
-                self._changed(path)
+                self._invalidate(path)
 
     def put(self, path: str, names: dict[str, ParsedName], limit: int | None, now: datetime) -> None:
         """
@@ -164,8 +170,8 @@ class LockTable:
         queue = self._queues.setdefault(path, _QueueMembers())
         queue.names = names
         queue.limit = limit
-        queue.settle(now)
-        self._changed(path)
+        queue.update_holders(now)
+        self._invalidate(path)
 
     def members_to_read(self, *, with_waiters: bool = True) -> list[MemberKey]:
         """
@@ -175,12 +181,12 @@ class LockTable:
         first_waiters: list[MemberKey] = []
         other_waiters: list[MemberKey] = []
         for path, queue in self._queues.items():
-            if len(queue.known) == len(queue.names):
+            if len(queue.read_members) == len(queue.names):
                 continue
             is_no_waiter_ahead = True
             for name in queue.names:
                 holds = name in queue.holders
-                if name not in queue.known:
+                if name not in queue.read_members:
                     if holds:
                         holders.append((path, name))
                     elif is_no_waiter_ahead:
@@ -207,14 +213,14 @@ class LockTable:
             changed_paths.add(path)
             if (path, name) in nodes:
                 data, stat = nodes[path, name]
-                queue.known[name] = member_from_znode(
+                queue.read_members[name] = member_from_znode(
                     path, name, queue.names[name], name in queue.holders, data, stat
                 )
             else:
                 del queue.names[name]
         for path in changed_paths:
-            self._queues[path].settle(now)
-            self._changed(path)
+            self._queues[path].update_holders(now)
+            self._invalidate(path)
 
     def queues(self) -> Iterator[tuple[tuple[Member, ...], int | None]]:
         """Yield the members of each directory, as far as they were read, oldest first, and the limit of a semaphore."""
@@ -236,11 +242,12 @@ class LockTable:
         """
         if self._graph is None:
             rows = [row for row in self.rows() if not self._is_never_stuck(row.path)]
-            occurrences = Counter(identity for row in rows for identity in row.whose)
+            occurrences = Counter(identity for row in rows for identity in row.sessions_and_processes)
             self._graph = WaitGraph(
                 (row.members, row.limit)
                 for row in rows
-                if len(row.members) > 1 and any(occurrences[identity] > 1 for identity in row.whose)
+                if len(row.members) > 1
+                and any(occurrences[identity] > 1 for identity in row.sessions_and_processes)
             )
         return self._graph
 
@@ -250,7 +257,7 @@ class LockTable:
             self._cycles = self.graph().cycles()
         return self._cycles
 
-    def _changed(self, path: str) -> None:
+    def _invalidate(self, path: str) -> None:
         """Drop the cached results that depend on the directory at `path`."""
         self._rows.pop(path, None)
         self._graph = None

@@ -18,7 +18,7 @@ The machine gets events and returns commands. It does no I/O and has no clock: i
 commands in order, and report the results as events.
 
     IDLE ──Start──► OFFLINE (no session yet) ──Connected──► CREATING
-    IDLE ──Start──► LOOKING (a try that lists first) ──► CREATING, or ENDED as busy
+    IDLE ──Start──► LISTING_FIRST (a try that lists first) ──► CREATING, or ENDED as busy
     CREATING ──Created──► QUEUED ⇄ (watch fired: list again)
     QUEUED ──no blocker is ahead──► CONFIRMING ──► ENDED as granted
     QUEUED ──a try is behind others──► WITHDRAWING ──► ENDED as busy, or QUEUED if a blocker has gone
@@ -78,14 +78,14 @@ from zkcoord._stores.zookeeper.rules.queue import (
 from zkcoord._stores.zookeeper.rules.semaphore_watches import SemaphoreWatchPlan, must_notify_successor
 
 #: A failed try sends at most this many conditional deletes. After that, it deletes its member unconditionally.
-_WITHDRAWALS = 6
+_MAX_WITHDRAWALS = 6
 
 #: A conditional delete checks at most this many of the members ahead.
-_MOST_CHECKED = 128
+_MAX_CHECKED_BLOCKERS = 128
 
 #: When the member ahead of a semaphore's waiter goes, the waiter expects to be the first waiter only if at
 #: most this many waiters were ahead.
-_NEAR_FRONT = 16
+_MAX_WAITERS_NEAR_HEAD = 16
 
 #: The queue index for a call of `Contender._watch` that only removes watches.
 _NO_QUEUE = -1
@@ -98,14 +98,14 @@ class Phase(Enum):
     """
     The states of a contender. The diagram at the top of this file shows the transitions.
 
-    LOOKING lists the queues before any member is created. PARENTS waits for missing directories to be
+    LISTING_FIRST lists the queues before any member is created. PARENTS waits for missing directories to be
     created. RECOVERING searches for the members of a create whose reply was lost. CONFIRMING waits for proof
     that the session has enough time left for a grant.
     """
 
     IDLE = auto()
     OFFLINE = auto()
-    LOOKING = auto()
+    LISTING_FIRST = auto()
     CREATING = auto()
     PARENTS = auto()
     RECOVERING = auto()
@@ -154,7 +154,7 @@ class Contender:
         self.position: int | None = None
         self.first_position: int | None = None
         self.head: str | None = None
-        self._places = [PathQueue(directory, rule) for directory, rule in queues]
+        self._queues = [PathQueue(directory, rule) for directory, rule in queues]
         self._new_uuid = new_uuid
         self._is_try = is_try
         self._is_heavy = is_heavy
@@ -163,15 +163,15 @@ class Contender:
         self._is_repeated = False
         self._paired_node = paired_node
         # The sequence number that a paired read member copies from the write member; else empty.
-        self._number = paired_node.name[-SEQUENCE_DIGITS:] if paired_node and is_paired_read else ""
+        self._paired_sequence = paired_node.name[-SEQUENCE_DIGITS:] if paired_node and is_paired_read else ""
         self._is_next = is_next
         self._session = 0  # the id of the current session
         self._prefix = ""  # of the current attempt's member in the first queue; empty before the first create
         # An ordered set of the watches, as (queue index, member name). An empty name is a semaphore's
         # directory.
         self._watching: dict[tuple[int, str], None] = {}
-        self._relay = SemaphoreWatchPlan()
-        self._withdrawals = 0  # how many conditional deletes this try has sent
+        self._watch_plan = SemaphoreWatchPlan()
+        self._withdrawal_count = 0  # how many conditional deletes this try has sent
 
     @property
     def predecessor(self) -> str | None:
@@ -181,7 +181,7 @@ class Contender:
     @property
     def nodes(self) -> tuple[m.MemberNode, ...]:
         """The members of this acquire that are known to exist."""
-        return tuple(queue.node for queue in self._places if queue.node)
+        return tuple(queue.node for queue in self._queues if queue.node)
 
     def handle(self, event: m.Event) -> list[m.Command]:
         """
@@ -202,32 +202,32 @@ class Contender:
             case m.DeadlineConfirmed():
                 return self._confirmed(event)
             case m.Connected():
-                return self._up(event.session)
+                return self._connected(event.session)
             case m.ParentMissing():
                 return self._parent_missing(event)
             case m.ParentsMade():
                 return self._create() if self.phase is Phase.PARENTS else []
             case m.OwnStatRead():
-                return self._found(event)
+                return self._own_stat_read(event)
             case m.WatchReply():
                 return self._watched(event)
             case m.WatchFired():
                 return self._fired(event)
             case m.OwnMemberGone():
-                return self._restart() if self._is_own(event.name, self._places) else []
+                return self._restart() if self._is_own(event.name, self._queues) else []
             case m.Withdrawn():
                 return self._withdrawn(event)
             case m.Stop():
-                is_leaving = bool(self._withdrawals) and self.phase in (Phase.WITHDRAWING, Phase.QUEUED)
+                is_leaving = bool(self._withdrawal_count) and self.phase in (Phase.WITHDRAWING, Phase.QUEUED)
                 if is_leaving and isinstance(event.cause, m.TimedOut | m.Refused):
                     # The server has already shown that the lock is busy.
                     return self._end(m.Busy())
                 return self._end(m.Stopped(event.cause, self.position))
             case m.ChildrenChanged():
-                self._relay.has_watch = False
-                return self._look(is_watched=True) if self._relay.is_first_waiter else []
+                self._watch_plan.has_watch = False
+                return self._list_again(is_watched=True) if self._watch_plan.is_first_waiter else []
             case m.PermitsAvailable():
-                return self._look(is_watched=False) if self._relay.relies_on_predecessor else []
+                return self._list_again(is_watched=False) if self._watch_plan.relies_on_predecessor else []
         assert_never(event)
 
     # --- start and restart
@@ -244,7 +244,7 @@ class Contender:
             return self._end(m.PairedNodeGone())
         if not event.list_first:
             return self._begin()
-        self.phase = Phase.LOOKING
+        self.phase = Phase.LISTING_FIRST
         self._is_repeated = True
         return self._list_all()
 
@@ -252,7 +252,7 @@ class Contender:
         """Create the members now that there is a session. A heavy try lists the queues first instead."""
         if not self._is_heavy:
             return self._create()
-        self.phase = Phase.LOOKING
+        self.phase = Phase.LISTING_FIRST
         # Sync first, since a server that lags may still list a holder that has left.
         return [
             m.SyncWithLeader(),
@@ -263,20 +263,22 @@ class Contender:
         """Create members with a new prefix. With one queue, the list follows the create in the same round trip."""
         self.phase = Phase.CREATING
         uuid = self._new_uuid()
-        for queue in self._places:
+        for queue in self._queues:
             queue.node = None
             queue.prefix = member_prefix(queue.rule, uuid)
-        self._prefix = self._places[0].prefix
-        if len(self._places) == 1:
-            return [m.Create(self._prefix, self._number), *self._list_all()]
+        self._prefix = self._queues[0].prefix
+        if len(self._queues) == 1:
+            return [m.Create(self._prefix, self._paired_sequence), *self._list_all()]
         # The members of a transaction are only known from its reply, so the lists have to wait for it.
-        return [m.Create(self._prefix, self._number, tuple([queue.prefix for queue in self._places[1:]]))]
+        return [
+            m.Create(self._prefix, self._paired_sequence, tuple([queue.prefix for queue in self._queues[1:]]))
+        ]
 
     def _restart(self) -> list[m.Command]:
         """Abandon the current members, and join at the end of the queue."""
-        return [*self._give_up(), *self._create()]
+        return [*self._abandon_members(), *self._create()]
 
-    def _up(self, session: int) -> list[m.Command]:
+    def _connected(self, session: int) -> list[m.Command]:
         """
         Handle a new connection, whose session has the id `session`: resume what the lost connection interrupted.
 
@@ -289,7 +291,7 @@ class Contender:
         if self._paired_node is not None and self._paired_node.session != session:
             return self._end(m.PairedNodeGone())
         match self.phase:
-            case Phase.OFFLINE | Phase.IDLE | Phase.LOOKING:
+            case Phase.OFFLINE | Phase.IDLE | Phase.LISTING_FIRST:
                 return self._begin()
             case Phase.WITHDRAWING:
                 return self._end(m.Busy())
@@ -301,21 +303,21 @@ class Contender:
                 if self.phase in (Phase.CREATING, Phase.RECOVERING):
                     self.phase = Phase.RECOVERING
                     return [m.SyncWithLeader(), *self._list_all()]
-                return self._check_place()
+                return self._resume_wait()
         assert_never(self.phase)
 
-    def _check_place(self) -> list[m.Command]:
+    def _resume_wait(self) -> list[m.Command]:
         """
         After a reconnect, check that the own members still exist, and set the watches again, since all are gone.
 
         If watches alone cannot restore the wait, as when a decision is missing, list the queues again.
         """
-        stat_reads = [m.ReadOwnStat(index, queue.member_name) for index, queue in enumerate(self._places)]
-        is_decided = all(queue.decision and queue.has_stat for queue in self._places)
-        if self._watching and is_decided and not self._relay.is_first_waiter:
+        stat_reads = [m.ReadOwnStat(index, queue.member_name) for index, queue in enumerate(self._queues)]
+        is_decided = all(queue.decision and queue.has_stat for queue in self._queues)
+        if self._watching and is_decided and not self._watch_plan.is_first_waiter:
             return [*stat_reads, *(m.Watch(index, name) for index, name in self._watching)]
         self.phase = Phase.QUEUED
-        missing_stat_reads = [read for read in stat_reads if not self._places[read.queue_index].has_stat]
+        missing_stat_reads = [read for read in stat_reads if not self._queues[read.queue_index].has_stat]
         return [*self._watch(_NO_QUEUE, ()), *missing_stat_reads, *self._list_all()]
 
     # --- replies
@@ -324,18 +326,18 @@ class Contender:
         """Record the members that a create has made, and request the stats and lists that are still missing."""
         if event.prefix != self._prefix or self.phase not in (Phase.CREATING, Phase.RECOVERING):
             return []
-        for index, queue in enumerate(self._places):
+        for index, queue in enumerate(self._queues):
             queue.node = event.nodes[index]
         join_failure = self._join()
-        if join_failure or (len(self._places) == 1 and event.nodes[0].czxid):
+        if join_failure or (len(self._queues) == 1 and event.nodes[0].czxid):
             return join_failure
         stat_reads = [
             m.ReadOwnStat(index, queue.member_name)
-            for index, queue in enumerate(self._places)
+            for index, queue in enumerate(self._queues)
             if not queue.has_stat
         ]
         # The list of a single queue was sent with the create.
-        return [*stat_reads] if len(self._places) == 1 else [*stat_reads, *self._list_all()]
+        return [*stat_reads] if len(self._queues) == 1 else [*stat_reads, *self._list_all()]
 
     def _join(self) -> list[m.Command]:
         """
@@ -344,7 +346,7 @@ class Contender:
         Otherwise return the commands that end the acquire, if a member's number is too high, or that restart
         it, if a member belongs to an old session.
         """
-        for queue in self._places:
+        for queue in self._queues:
             exhausted = queue.exhausted_outcome()
             if exhausted:
                 return self._end(exhausted)
@@ -360,7 +362,7 @@ class Contender:
         self.phase = Phase.PARENTS
         if self._paired_node is not None:
             return self._end(m.PairedNodeGone())
-        for queue in self._places:
+        for queue in self._queues:
             if queue.rule.weight and queue.rule.limit is None:
                 return self._end(m.BadLimit(queue.directory, None))  # a new semaphore needs a limit
         return [m.MakeParents()]
@@ -374,10 +376,10 @@ class Contender:
         """
         if event.prefix != self._prefix:
             return []
-        queue = self._places[event.queue_index]
+        queue = self._queues[event.queue_index]
         children = event.children or ()
-        if self.phase is Phase.LOOKING:
-            return self._looked(queue, children, event.limit)
+        if self.phase is Phase.LISTING_FIRST:
+            return self._listed_before_create(queue, children, event.limit)
         if self.phase is Phase.RECOVERING:
             return self._recovered(event.queue_index, children)
         if self.phase is not Phase.QUEUED or queue.decision is not None:
@@ -389,8 +391,8 @@ class Contender:
                 return self._restart()  # the directory may have been deleted, too, and the limit with it
             # The limit has shrunk: holders may look like waiters now.
             if (event.limit or 0) < (queue.limit or 0):
-                self._relay.non_notifying_members |= {name for _, name in self._watching}
-            self._relay.has_watch &= event.is_watched
+                self._watch_plan.non_notifying_members |= {name for _, name in self._watching}
+            self._watch_plan.has_watch &= event.is_watched
             queue.limit = event.limit
             if event.limit is None and queue.rule.limit is not None:
                 conflicts = find_conflicts(children, queue.rule)
@@ -400,7 +402,7 @@ class Contender:
             bad_limit = queue.bad_limit_outcome(event.limit)
             if bad_limit:
                 return self._end(bad_limit)
-        queue.decision = queue.decide(children, self._paired_node, bool(self._number))
+        queue.decision = queue.decide(children, self._paired_node, bool(self._paired_sequence))
         has_permits = queue.limit is not None and isinstance(queue.decision, Granted)
         if has_permits and must_notify_successor(
             children, queue.member_name, queue.limit or 0, bool(self.first_position)
@@ -408,8 +410,10 @@ class Contender:
             return [m.NotifySuccessor(queue.member_name), *self._advance()]
         return self._advance()
 
-    def _looked(self, queue: PathQueue, children: Sequence[str], limit: int | None) -> list[m.Command]:
-        """Handle a list in the phase LOOKING. Once all queues are listed, create the members or end as busy."""
+    def _listed_before_create(
+        self, queue: PathQueue, children: Sequence[str], limit: int | None
+    ) -> list[m.Command]:
+        """Handle a list in the phase LISTING_FIRST. Once all queues are listed, create the members or end as busy."""
         if self._is_repeated and is_busy(children, queue.rule):
             return self._end(m.Busy())
         if (paired := self._paired_node) is not None:
@@ -417,16 +421,16 @@ class Contender:
                 return self._end(m.PairedNodeGone())
             children = [name for name in children if name != paired.name]
         queue.decision = (self._is_heavy and queue.blocked_by_holders(children, limit)) or Granted()
-        if not all(other.decision for other in reversed(self._places)):
+        if not all(other.decision for other in reversed(self._queues)):
             return []
-        decisions = [other.decision for other in self._places]
+        decisions = [other.decision for other in self._queues]
         blocked_by_index = {
             index: blocked for index, blocked in enumerate(decisions) if isinstance(blocked, Blocked)
         }
         if not blocked_by_index:
             return self._create()
         first_blocked = blocked_by_index[min(blocked_by_index)]
-        self._note(first_blocked.position, first_blocked.head)
+        self._record_position(first_blocked.position, first_blocked.head)
         # A holder with ``linger=`` keeps an unused lock until it learns that another client wants it.
         return [
             *(m.TriggerWatches(index) for index, blocked in blocked_by_index.items() if _may_linger(blocked)),
@@ -440,7 +444,7 @@ class Contender:
         The list follows `SyncWithLeader`, so it is conclusive: without such a member, create it again. If
         several have the prefix, keep the oldest and delete the others.
         """
-        queue = self._places[index]
+        queue = self._queues[index]
         own_names = sorted(
             (name for name in children if name.startswith(queue.prefix)),
             key=lambda name: name[-SEQUENCE_DIGITS:],
@@ -454,16 +458,16 @@ class Contender:
         ]
         return [*commands, m.ReadOwnStat(index, oldest)]
 
-    def _found(self, event: m.OwnStatRead) -> list[m.Command]:
+    def _own_stat_read(self, event: m.OwnStatRead) -> list[m.Command]:
         """Handle the stat of an own member. Restart if the member is gone, or belongs to an old session."""
-        queue = self._places[event.queue_index]
+        queue = self._queues[event.queue_index]
         if self.phase is Phase.RECOVERING:
             if not event.name.startswith(queue.prefix):
                 return []
             if event.node is None or event.node.session != self._session:
                 return self._restart()
             queue.node = event.node
-            if any(other.node is None for other in reversed(self._places)):
+            if any(other.node is None for other in reversed(self._queues)):
                 return []
             return self._join() or self._list_all()
         if not self._is_own(event.name, [queue]):
@@ -480,8 +484,8 @@ class Contender:
         if not event.exists:
             return self._decide_again(event.queue_index, event.name)
         if event.will_not_notify:
-            return self._fell_silent(event.name)
-        queue = self._places[event.queue_index]
+            return self._mark_non_notifying(event.name)
+        queue = self._queues[event.queue_index]
         has_limit_changed = not event.name and event.limit != queue.limit and queue.decision is not None
         if (event.queue_index, event.name) not in self._watching or not has_limit_changed:
             return []
@@ -493,11 +497,11 @@ class Contender:
         Handle a watch that has fired: a member ahead was written or deleted, or a semaphore's directory changed.
         """
         is_written = not event.is_deleted and event.name and (event.queue_index, event.name) in self._watching
-        if is_written and self._relay.decision is None:
+        if is_written and self._watch_plan.decision is None:
             return [m.Watch(event.queue_index, event.name)]  # only its data changed
         if is_written:
             del self._watching[event.queue_index, event.name]
-            return self._fell_silent(event.name, has_notified=True)
+            return self._mark_non_notifying(event.name, has_notified=True)
         return self._decide_again(event.queue_index, event.name, event.was_held)
 
     def _decide_again(self, index: int, name: str, was_held: bool = False) -> list[m.Command]:
@@ -510,9 +514,9 @@ class Contender:
         if (index, name) not in self._watching:
             return []
         del self._watching[index, name]
-        if name and self._relay.decision is not None:
-            return self._fell_silent(name)
-        queue = self._places[index]
+        if name and self._watch_plan.decision is not None:
+            return self._mark_non_notifying(name)
+        queue = self._queues[index]
         if queue.decision is None:
             return []  # a list is on its way, and will show this change
         if (
@@ -523,16 +527,16 @@ class Contender:
             queue.decision = Granted()
             return self._advance()
         queue.decision = None
-        return [m.ListChildren(self._prefix, index), *self._find_others(index)]
+        return [m.ListChildren(self._prefix, index), *self._read_other_stats(index)]
 
-    def _find_others(self, index: int) -> list[m.Command]:
+    def _read_other_stats(self, index: int) -> list[m.Command]:
         """
         Read the stats of the own members in all queues except `index`, since those were last listed some time ago.
 
         The known stats are dropped, so that `_advance` waits for the replies.
         """
         stat_reads: list[m.Command] = []
-        for other_index, queue in enumerate(self._places):
+        for other_index, queue in enumerate(self._queues):
             if other_index != index and queue.node is not None and queue.has_stat:
                 queue.node = m.MemberNode(queue.node.directory, queue.node.name, session=queue.node.session)
                 stat_reads.append(m.ReadOwnStat(other_index, queue.member_name))
@@ -545,8 +549,8 @@ class Contender:
         if event.prefix != self._prefix or self.phase is not Phase.CONFIRMING:
             return []
         self.phase = Phase.ENDED
-        nodes = tuple([queue.node for queue in self._places if queue.node])
-        token = self._paired_node.czxid if self._paired_node and self._number else None
+        nodes = tuple([queue.node for queue in self._queues if queue.node])
+        token = self._paired_node.czxid if self._paired_node and self._paired_sequence else None
         return [m.Finish(m.Acquired(nodes, self.first_position or 0, token))]
 
     # --- the waiters of a semaphore; see `semaphore_watches.py`
@@ -558,34 +562,34 @@ class Contender:
         The first waiter also watches the children. A waiter that relies on the waiter ahead has its session
         check regularly whether it fits, in case that waiter is stalled.
         """
-        plan = self._relay
+        plan = self._watch_plan
         commands = self._watch(0, (*plan.choose_watches(blocked), _DIRECTORY))
         if plan.is_first_waiter and not plan.has_watch:
-            commands += self._look(is_watched=True)
+            commands += self._list_again(is_watched=True)
         elif plan.relies_on_predecessor:
-            commands.append(m.TrackStalledWaiter(self._places[0].member_name, self._places[0].limit or 0))
+            commands.append(m.TrackStalledWaiter(self._queues[0].member_name, self._queues[0].limit or 0))
         return commands
 
-    def _fell_silent(self, name: str, *, has_notified: bool = False) -> list[m.Command]:
+    def _mark_non_notifying(self, name: str, *, has_notified: bool = False) -> list[m.Command]:
         """
         Record that the member `name` will send no further notification. List again if this waiter relied on it.
 
         The member has notified already, which `has_notified` says, or it is gone, or it never notifies.
         """
-        blocked = self._relay.decision
-        self._relay.non_notifying_members |= {name}
+        blocked = self._watch_plan.decision
+        self._watch_plan.non_notifying_members |= {name}
         if blocked is None or not blocked.waiters or name != blocked.name:
             return []
         # Only the first waiter needs the watch, and a list without a watch can be shared with other waiters.
-        return self._look(is_watched=has_notified or blocked.waiters <= _NEAR_FRONT)
+        return self._list_again(is_watched=has_notified or blocked.waiters <= _MAX_WAITERS_NEAR_HEAD)
 
-    def _look(self, *, is_watched: bool) -> list[m.Command]:
+    def _list_again(self, *, is_watched: bool) -> list[m.Command]:
         """List a semaphore's children again if its member is blocked. With `is_watched`, also watch them."""
-        queue = self._places[0]
+        queue = self._queues[0]
         if not isinstance(queue.decision, Blocked):
             return []  # the member is granted, or a list is on its way
         queue.decision = None
-        self._relay.has_watch = is_watched
+        self._watch_plan.has_watch = is_watched
         return [m.ListAgain(self._prefix, is_watched)]
 
     # --- decisions
@@ -598,17 +602,17 @@ class Contender:
         """
         # Replies come in the order of the queues. A search from the front would pass all earlier queues for
         # each reply.
-        for queue in reversed(self._places):
+        for queue in reversed(self._queues):
             if queue.decision is None or not queue.has_stat:
                 return []
-        for index, queue in enumerate(self._places):
+        for index, queue in enumerate(self._queues):
             match queue.decision:
                 case Conflict(children):
                     return self._end(m.Conflicted(queue.directory, children))
                 case MemberMissing():
                     return self._restart()
                 case Blocked(name, head, position) as blocked:
-                    self._note(position, head)
+                    self._record_position(position, head)
                     if self._is_try:
                         return self._withdraw(index, blocked)
                     return (
@@ -616,7 +620,7 @@ class Contender:
                     )
                 case _:
                     continue  # granted
-        self._note(0, None)
+        self._record_position(0, None)
         self.phase = Phase.CONFIRMING
         return [*self._watch(_NO_QUEUE, ()), m.ConfirmDeadline(self._prefix)]
 
@@ -630,7 +634,7 @@ class Contender:
         self._watching = needed
         return commands
 
-    def _note(self, position: int, head: str | None) -> None:
+    def _record_position(self, position: int, head: str | None) -> None:
         """Record how many blocking members are ahead, and the name of the oldest."""
         self.position = position
         self.head = head
@@ -640,7 +644,7 @@ class Contender:
     def _list_all(self) -> list[m.Command]:
         """Drop the decisions, and list all queues."""
         commands: list[m.Command] = []
-        for index, queue in enumerate(self._places):
+        for index, queue in enumerate(self._queues):
             queue.decision = None
             commands.append(m.ListChildren(self._prefix, index))
         return commands
@@ -657,17 +661,17 @@ class Contender:
         """
         Delete the members of a try that is blocked in the queue `index`, on condition that its blockers still exist.
         """
-        if self._withdrawals == _WITHDRAWALS:
+        if self._withdrawal_count == _MAX_WITHDRAWALS:
             return self._end(m.Busy())
         # Check the oldest and the nearest blockers alternately. The oldest members hold the lock, and mostly
         # stay. In a queue that moves fast, the nearest ones stay longer.
-        if self._withdrawals % 2:
+        if self._withdrawal_count % 2:
             blockers = (blocked.name, *blocked.also_watch)
         else:
             blockers = blocked.oldest or (blocked.head,)
-        self._withdrawals += 1
+        self._withdrawal_count += 1
         self.phase = Phase.WITHDRAWING
-        return [m.Withdraw(self._prefix, self.nodes, index, blockers[:_MOST_CHECKED])]
+        return [m.Withdraw(self._prefix, self.nodes, index, blockers[:_MAX_CHECKED_BLOCKERS])]
 
     def _withdrawn(self, event: m.Withdrawn) -> list[m.Command]:
         """End as busy if the conditional delete has succeeded. Else a blocker or own member is gone: list again."""
@@ -679,18 +683,18 @@ class Contender:
         self.phase = Phase.ENDED
         return [m.Finish(m.Busy())]
 
-    def _give_up(self) -> list[m.Command]:
+    def _abandon_members(self) -> list[m.Command]:
         """Remove all watches, and have the members deleted."""
         commands = self._watch(_NO_QUEUE, ())
         if self._prefix and self.phase is not Phase.PARENTS:
             commands += [
-                m.Abandon(index, queue.prefix, queue.node) for index, queue in enumerate(self._places)
+                m.Abandon(index, queue.prefix, queue.node) for index, queue in enumerate(self._queues)
             ]
         return commands
 
     def _end(self, outcome: m.Outcome) -> list[m.Command]:
         """End without a grant: remove the watches and members, and report `outcome`."""
-        commands = self._give_up()
+        commands = self._abandon_members()
         self.phase = Phase.ENDED
         return [*commands, m.Finish(outcome)]
 

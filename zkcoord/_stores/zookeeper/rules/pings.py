@@ -2,7 +2,7 @@
 
 #: Bytes count as still arriving while their gaps are shorter than this, in seconds: about one retransmission
 #: of TCP.
-_GAP_S = 0.25
+_MAX_BYTE_GAP_S = 0.25
 
 
 class PingPolicy:
@@ -32,7 +32,7 @@ class PingPolicy:
         wait_s = self.short_timeout_s * (1 if is_hurried else 2)
         if not self.is_pinged(last_reply_at):
             return last_reply_at + wait_s
-        return max(self._pinged_at + wait_s, last_received_at + min(_GAP_S, wait_s))
+        return max(self._pinged_at + wait_s, last_received_at + min(_MAX_BYTE_GAP_S, wait_s))
 
     def is_pinged(self, last_reply_at: float) -> bool:
         """Return whether a ping was sent during the silence that began at `last_reply_at`."""

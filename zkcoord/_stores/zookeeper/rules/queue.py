@@ -28,7 +28,7 @@ from zkcoord._core.messages import BadLimit, MemberNode, Message, Outcome, Seque
 from zkcoord._core.names import MAX_SEQUENCE, SEQUENCE_DIGITS, SEQUENCE_HEADROOM, Rule, parse
 
 # Returns the sequence number at the end of a member's name, as text.
-_number = itemgetter(slice(-SEQUENCE_DIGITS, None))
+_sequence_of = itemgetter(slice(-SEQUENCE_DIGITS, None))
 
 
 class Granted(Message):
@@ -179,7 +179,7 @@ def decide(children: Iterable[str], me: str, rule: Rule) -> Decision:
     if names == (me,):
         return Granted()
     blockers, non_members = _sort_blockers(names, rule.peers, rule.blockers)
-    conflicts = [name for name in non_members if name != me and _is_conflict(name, _number(me), rule)]
+    conflicts = [name for name in non_members if name != me and _is_conflict(name, _sequence_of(me), rule)]
     if conflicts:
         return Conflict(tuple(sorted(conflicts)))
     if me not in names:
@@ -208,14 +208,14 @@ def _sort_blockers(
             non_members.append(name)
         elif prefix.endswith(blocker_markers):
             queue.append(name)
-    return sorted(queue, key=_number), non_members
+    return sorted(queue, key=_sequence_of), non_members
 
 
 def _ahead_of(me: str, queue: list[str]) -> list[str]:
     """Return the members of a sorted queue that are ahead of `me`, oldest first."""
-    own_number = _number(me)
-    equal_start = bisect_left(queue, own_number, key=_number)
-    equal_end = bisect_right(queue, own_number, key=_number)
+    own_number = _sequence_of(me)
+    equal_start = bisect_left(queue, own_number, key=_sequence_of)
+    equal_end = bisect_right(queue, own_number, key=_sequence_of)
     ahead = queue[:equal_start]
     # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
     ahead += [name for name in queue[equal_start:equal_end] if name != me]
@@ -268,7 +268,7 @@ def _sort_permits(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[
             conflicts.append(name)
         else:
             weights[name] = parsed.weight
-    return sorted(weights, key=_number), weights, tuple(sorted(conflicts))
+    return sorted(weights, key=_sequence_of), weights, tuple(sorted(conflicts))
 
 
 def free_permits(children: Iterable[str], limit: int) -> int:

@@ -47,21 +47,23 @@ class QueueCache:
     def __init__(self, children: Iterable[str], stat: DirectoryStat, limit: int | None) -> None:
         self.limit = limit
         self.data_zxid = stat.data_zxid
-        self._deleted = stat.deleted  # what the server's count is if the cache has missed no delete
+        self._deleted_count = stat.deleted  # what the server's count is if the cache has missed no delete
         self._queue: list[str] = []  # the members, oldest first
-        self._others: list[str] = []  # the children that are no valid members
+        self._non_members: list[str] = []  # the children that are no valid members
         for name in children:
             member = parse(name)  # Digits alone prove nothing: another lock's directory may end in an id.
             if member and member.sequence >= 0:
                 self._queue.append(name)
             else:
-                self._others.append(name)
+                self._non_members.append(name)
         self._queue.sort(key=sequence_of)
         self._members = set(self._queue)
-        self._last = int(sequence_of(self._queue[-1])) if self._queue else None  # the highest number so far
+        self._last_sequence = (
+            int(sequence_of(self._queue[-1])) if self._queue else None
+        )  # the highest number so far
 
     def __len__(self) -> int:
-        return len(self._queue) + len(self._others)
+        return len(self._queue) + len(self._non_members)
 
     def add_own_members(self, mine: Sequence[str]) -> bool:
         """
@@ -72,11 +74,14 @@ class QueueCache:
         """
         for name in mine:
             if name not in self._members:
-                if self._last is None or sequence_of(name) != f"{self._last + 1:0{SEQUENCE_DIGITS}}":
+                if (
+                    self._last_sequence is None
+                    or sequence_of(name) != f"{self._last_sequence + 1:0{SEQUENCE_DIGITS}}"
+                ):
                     return False
                 self._queue.append(name)
                 self._members.add(name)
-                self._last += 1
+                self._last_sequence += 1
         return True
 
     def remove(self, name: str) -> None:
@@ -86,7 +91,7 @@ class QueueCache:
             del self._queue[
                 self._queue.index(name, bisect_left(self._queue, sequence_of(name), key=sequence_of))
             ]
-            self._deleted = (self._deleted + 1) % DELETED_COUNT_MODULUS
+            self._deleted_count = (self._deleted_count + 1) % DELETED_COUNT_MODULUS
 
     def up_to(self, name: str) -> list[str]:
         """Return the members whose number is at most that of the member `name`, oldest first."""
@@ -98,7 +103,7 @@ class QueueCache:
 
         `stat` is the directory's, and must be newer than every change that the cache has been given.
         """
-        if (stat.deleted, stat.data_zxid) != (self._deleted, self.data_zxid):
+        if (stat.deleted, stat.data_zxid) != (self._deleted_count, self.data_zxid):
             return False
         is_first = bool(self._queue) and self._queue[0] in mine
         return self.limit is not None or stat.children == len(self) or not is_first
@@ -109,7 +114,7 @@ class QueueCache:
 
         `count` is the number of children on the server. The members behind `last` are left out.
         """
-        names = [*self.up_to(last), *self._others]
+        names = [*self.up_to(last), *self._non_members]
         if self.limit is not None and len(names) < count:
             # One made-up member stands for all members behind, so that a waiter that is granted still
             # notifies its successor; see `semaphore_watches.must_notify_successor`.

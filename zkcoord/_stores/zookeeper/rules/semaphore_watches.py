@@ -31,10 +31,10 @@ from zkcoord._stores.zookeeper.rules.queue import Blocked
 STALLED_CHECK_S = 2.0
 
 #: Watching up to this many members costs less than a chain of notifications.
-FEW = 2
+MAX_DIRECT_WATCHES = 2
 
 #: Shared, since each waiter has a `SemaphoreWatchPlan`, and an empty set takes 216 bytes.
-_NOBODY: frozenset[str] = frozenset()
+_NO_MEMBERS: frozenset[str] = frozenset()
 
 
 class SemaphoreWatchPlan:
@@ -50,7 +50,7 @@ class SemaphoreWatchPlan:
 
     def __init__(self) -> None:
         self.decision: Blocked | None = None
-        self.non_notifying_members: frozenset[str] = _NOBODY
+        self.non_notifying_members: frozenset[str] = _NO_MEMBERS
         self.has_watch: bool = False
 
     @property
@@ -65,7 +65,9 @@ class SemaphoreWatchPlan:
 
     def choose_watches(self, blocked: Blocked) -> tuple[str, ...]:
         """Join or leave the chain according to what blocks the waiter now, and return the members to watch."""
-        if len(blocked.also_watch) < FEW or (blocked.waiters and blocked.name in self.non_notifying_members):
+        if len(blocked.also_watch) < MAX_DIRECT_WATCHES or (
+            blocked.waiters and blocked.name in self.non_notifying_members
+        ):
             self.decision = None
             return blocked.name, *blocked.also_watch
         self.decision = blocked
@@ -79,7 +81,9 @@ def must_notify_successor(children: Sequence[str], me: str, limit: int, has_wait
     If `me` has not waited, that can only happen through releases between its create and its list. So in that
     case, a semaphore that is at most half full saves the write.
     """
-    if limit <= FEW or all(name[-SEQUENCE_DIGITS:] <= me[-SEQUENCE_DIGITS:] for name in children):
+    if limit <= MAX_DIRECT_WATCHES or all(
+        name[-SEQUENCE_DIGITS:] <= me[-SEQUENCE_DIGITS:] for name in children
+    ):
         return False
     return has_waited or 2 * sum(parsed.weight for name in children if (parsed := parse(name))) > limit
 

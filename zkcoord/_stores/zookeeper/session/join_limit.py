@@ -16,7 +16,7 @@ from zkcoord._lock.acquire import BaseAcquire
 from zkcoord._runtime.mail import Procedure
 
 #: Most tasks that join their queues at the same time. More would block the event loop, and delay heartbeats.
-MOST_JOINING = 100
+MAX_JOINING_TASKS = 100
 
 #: Most threads that join one queue, or are woken for a new connection, at the same time.
 MAX_JOINING_THREADS = 16
@@ -84,24 +84,24 @@ class JoinPermit:
         joining: the permits that share the limit, oldest first. The first `max_joining` of them are granted.
 
     Attributes:
-        is_in_line: whether the acquire is waiting for this permit.
+        is_waiting: whether the acquire is waiting for this permit.
         has_waited: whether it has had to wait for it.
     """
 
     def __init__(
-        self, acquire: BaseAcquire, joining: dict[JoinPermit, None], max_joining: int = MOST_JOINING
+        self, acquire: BaseAcquire, joining: dict[JoinPermit, None], max_joining: int = MAX_JOINING_TASKS
     ) -> None:
-        self._most = max_joining
-        self.is_in_line = False
-        self._attempt = acquire
+        self._max_joining = max_joining
+        self.is_waiting = False
+        self._acquire = acquire
         self._joining = joining
-        self._had_company = False  # whether another permit was released while this one was joining
+        self._was_contended = False  # whether another permit was released while this one was joining
         self.has_waited: bool = False
 
     @property
     def is_alone(self) -> bool:
         """Whether no other acquire has been joining at the same time."""
-        return not self._had_company and len(self._joining) <= 1
+        return not self._was_contended and len(self._joining) <= 1
 
     def wait(self, is_late: Callable[[], bool] = lambda: False) -> Procedure[m.Stop | None]:
         """
@@ -111,13 +111,13 @@ class JoinPermit:
         out.
         """
         joining = self._joining
-        self.is_in_line = True  # before the check, so that no wake-up is lost
+        self.is_waiting = True  # before the check, so that no wake-up is lost
         joining[self] = None
-        if len(joining) <= self._most:
-            self.is_in_line = False
-        while self.is_in_line:
+        if len(joining) <= self._max_joining:
+            self.is_waiting = False
+        while self.is_waiting:
             self.has_waited = True
-            event = yield from self._attempt.next()
+            event = yield from self._acquire.next()
             if isinstance(event, m.Stop):
                 return event
             if is_late():  # the permit came too late: the acquire would only join and leave
@@ -136,11 +136,11 @@ class JoinPermit:
         if not joining:
             return
         try:  # not `list(joining)`, which takes long with thousands of tasks
-            granted = list(islice(joining, self._most))
+            granted = list(islice(joining, self._max_joining))
         except RuntimeError:  # without the GIL, another thread may change it during the iteration
-            granted = list(joining)[: self._most]
+            granted = list(joining)[: self._max_joining]
         for permit in granted:
-            permit._had_company = True
-            if permit.is_in_line:
-                permit.is_in_line = False
-                permit._attempt.post(None)
+            permit._was_contended = True
+            if permit.is_waiting:
+                permit.is_waiting = False
+                permit._acquire.post(None)

@@ -18,7 +18,7 @@ from zkcoord._runtime.clock import now
 from zkcoord._stores.zookeeper.session.session import ZkSession
 
 #: After this many seconds without a use, the member's data say that the lock is unused, for operators.
-SHOWN_AFTER_S = 1.0
+MARK_UNUSED_AFTER_S = 1.0
 
 
 class Lingerer:
@@ -43,7 +43,7 @@ class Lingerer:
         self._hold = hold
         self._session = session
         self._node = hold.nodes[0]
-        self._is_shown = False  # whether the member's data say that the lock is not in use
+        self._is_marked_unused = False  # whether the member's data say that the lock is not in use
 
     def begin(self, done: Callable[[], object]) -> None:
         """
@@ -91,19 +91,19 @@ class Lingerer:
         if unused_s >= self.linger_s:
             self.end()
             return None
-        if self._is_shown != (unused_s >= SHOWN_AFTER_S):
-            self._is_shown = not self._is_shown
-            self._session.client.get_async(self._node.path).rawlink(self._show)
+        if self._is_marked_unused != (unused_s >= MARK_UNUSED_AFTER_S):
+            self._is_marked_unused = not self._is_marked_unused
+            self._session.client.get_async(self._node.path).rawlink(self._write_unused_mark)
         if not self.hold_ref:
             return None
-        return moment + min(self.linger_s - unused_s, SHOWN_AFTER_S - unused_s % SHOWN_AFTER_S)
+        return moment + min(self.linger_s - unused_s, MARK_UNUSED_AFTER_S - unused_s % MARK_UNUSED_AFTER_S)
 
-    def _show(self, result: Any) -> None:
+    def _write_unused_mark(self, result: Any) -> None:
         """
         Write into the member's data, just read as `result`, whether the lock is in use. Overwrite no other
         change.
         """
         if result.successful() and decode(result.value[0]):
             data, stat = result.value
-            new_data = with_fields(data, lingering_since=timestamp() if self._is_shown else None)
+            new_data = with_fields(data, lingering_since=timestamp() if self._is_marked_unused else None)
             self._session.client.set_async(self._node.path, new_data, stat.version)

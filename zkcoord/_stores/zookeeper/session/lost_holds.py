@@ -10,7 +10,7 @@ retention ends:
 
 - at once if the acquire comes from the hold's owner, the critical section's thread or task, its ``on_lost``
   callbacks, or a task that the critical section has started after it saw the loss;
-- after `HELPER_S` for any other wait of this process that began after the loss was seen: the critical section
+- after `RETENTION_GRACE_S` for any other wait of this process that began after the loss was seen: the critical section
   may be waiting for that thread, and there is no way to find out.
 """
 
@@ -28,13 +28,13 @@ from zkcoord._stores.zookeeper.session.session import ZkSession, all_sessions
 
 #: Seconds that an acquire waits for a retained hold of its own process, if the hold's critical section may be
 #: waiting for that acquire.
-HELPER_S = 10.0
+RETENTION_GRACE_S = 10.0
 
 #: Pause between two checks whether a hold's members are deleted, in seconds.
-_LOOK_AGAIN_S = 0.005
+_POLL_S = 0.005
 
 
-def in_the_way(directory: str) -> list[tuple[ZkSession, Hold, str]]:
+def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
     """
     Return (session, hold, member's path) for each hold of this process that is retained in a lock's
     directory.
@@ -51,7 +51,7 @@ def in_the_way(directory: str) -> list[tuple[ZkSession, Hold, str]]:
     ]
 
 
-def _is_own(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
+def _acts_for_hold(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
     """
     Whether an acquire of the calling thread or task acts for the owner or a critical section of this hold.
     """
@@ -70,7 +70,7 @@ def _is_own(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
 def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, since: float) -> None:
     """
     End the retention of the holds for which a waiting acquire might wait forever, at once or after
-    `HELPER_S`.
+    `RETENTION_GRACE_S`.
 
     `since` is when its wait began, and `queue_index` selects one of a multi-lock's queues. Each hold's member is
     looked up first, to check that it is on the acquire's servers.
@@ -86,10 +86,10 @@ def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, sin
         if not code:  # else it is on other servers
             session.service.call_at(moment, stop_retaining)
 
-    for hold_session, hold, member in in_the_way(queue_requests.directories[queue_index]):
-        is_own = _is_own(hold, acquire, hold_session is session)
+    for hold_session, hold, member in retained_holds_in(queue_requests.directories[queue_index]):
+        is_own = _acts_for_hold(hold, acquire, hold_session is session)
         if is_own or hold.loss_seen_at <= since:
-            on_reply = partial(on_stat, hold, since if is_own else since + HELPER_S)
+            on_reply = partial(on_stat, hold, since if is_own else since + RETENTION_GRACE_S)
             session.send_requests(
                 session.inbox, [(protocol.EXISTS, protocol.pack_read(member), on_reply, None)]
             )
@@ -105,8 +105,8 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
     session = queue_requests.session
     has_freed_any = False
     for directory in queue_requests.directories:
-        for hold_session, hold, member in in_the_way(directory):
-            if not _is_own(hold, queue_requests.acquire, hold_session is session):
+        for hold_session, hold, member in retained_holds_in(directory):
+            if not _acts_for_hold(hold, queue_requests.acquire, hold_session is session):
                 continue
             session.send_requests(
                 mailbox, [(protocol.EXISTS, protocol.pack_read(member), protocol.ignore_reply, None)]
@@ -124,7 +124,7 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
                 ):
                     if now() >= until:
                         return False
-                    yield now() + _LOOK_AGAIN_S, 1
+                    yield now() + _POLL_S, 1
     return has_freed_any
 
 
@@ -137,5 +137,5 @@ def caller_has_retained_hold(directory: str) -> bool:
         hold_of_running_callback.get() is hold
         or members_seen_lost.get() == hold.members
         or any(map(is_blocked_by_caller, list(hold.critical_sections.values())))
-        for _, hold, _ in in_the_way(directory)
+        for _, hold, _ in retained_holds_in(directory)
     )

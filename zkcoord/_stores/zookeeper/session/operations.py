@@ -19,11 +19,14 @@ log = get_logger("session")
 type ReplyCallback = Callable[[int, bytes, int], Any]
 
 #: An operation counts as unsupported after this number of connections have closed at it.
-CLOSINGS = 3
-_GUESSED = f"; it was assumed after {CLOSINGS} closed connections, which the network may have caused instead"
+MAX_CLOSED_CONNECTIONS = 3
+_GUESSED_CAVEAT = (
+    f"; it was assumed after {MAX_CLOSED_CONNECTIONS} closed connections,"
+    " which the network may have caused instead"
+)
 
 #: The name of each optional operation, and the consequence of doing without it, for the log.
-_OPTIONAL = {
+_OPTIONAL_OPERATIONS = {
     protocol.CREATE_CONTAINER: (
         "createContainer",
         "the directories of locks stay: remove them with `zkcoord gc`",
@@ -39,9 +42,9 @@ class SupportedOperations:
     def __init__(self) -> None:
         self.unsupported: set[int] = set()
         # The operations that a server's reply has shown to be supported.
-        self._answered: set[int] = set()
+        self._supported: set[int] = set()
         # For each closed connection, by its number: the first operation on it that has never had a reply.
-        self._blamed: dict[int, int] = {}
+        self._suspect_by_connection: dict[int, int] = {}
 
     def probing_callback(
         self, operation: int, connection: int, on_reply: ReplyCallback = protocol.ignore_reply
@@ -51,26 +54,26 @@ class SupportedOperations:
 
         `connection` is the number of the connection on which the request is sent.
         """
-        if operation in self._answered or operation not in _OPTIONAL:
+        if operation in self._supported or operation not in _OPTIONAL_OPERATIONS:
             return on_reply
 
         def learn(code: int, data: bytes, offset: int) -> Any:
             if code == protocol.UNIMPLEMENTED:
-                self._give_up(operation)
+                self._mark_unsupported(operation)
             elif code != protocol.CONNECTION_LOSS:
-                self._answered.add(operation)
+                self._supported.add(operation)
             # After a lost connection, the offset is 1 if the request may have been sent, else 0.
-            elif offset and operation not in self._answered:
-                self._blamed.setdefault(connection, operation)
-                if list(self._blamed.values()).count(operation) >= CLOSINGS:
-                    self._give_up(operation, _GUESSED)
+            elif offset and operation not in self._supported:
+                self._suspect_by_connection.setdefault(connection, operation)
+                if list(self._suspect_by_connection.values()).count(operation) >= MAX_CLOSED_CONNECTIONS:
+                    self._mark_unsupported(operation, _GUESSED_CAVEAT)
             return on_reply(code, data, offset)
 
         return learn
 
-    def _give_up(self, operation: int, caveat: str = "") -> None:
+    def _mark_unsupported(self, operation: int, caveat: str = "") -> None:
         """Mark an operation as unsupported, and log that once. `caveat` is appended to the log's hint."""
         if operation not in self.unsupported:
             self.unsupported.add(operation)
-            name, hint = _OPTIONAL[operation]
+            name, hint = _OPTIONAL_OPERATIONS[operation]
             log_later(log, "session.operation_lacking", operation=name, hint=hint + caveat)

@@ -164,20 +164,20 @@ class OwnedConnectionHandler(ConnectionHandler):
         session = self.session
         while not session.is_closed_by_server:
             moment = now()
-            left_s = self._patient_until(ping_policy) - moment
+            left_s = self._next_ping_action_at(ping_policy) - moment
             if left_s <= 0:
                 session.read_arrived()  # a process that was stalled has not read the socket yet
-                if self._patient_until(ping_policy) <= moment:
+                if self._next_ping_action_at(ping_policy) <= moment:
                     self._ping_or_leave(ping_policy)
             wait_s = min(max(left_s, 0.0), ping_policy.short_timeout_s)
             session.poll_socket(2 * ping_policy.short_timeout_s if session.is_starved else wait_s)
             while not session.kazoo_replies.empty():
-                if self._take(*session.kazoo_replies.get()) == CLOSE_RESPONSE:
+                if self._handle_kazoo_message(*session.kazoo_replies.get()) == CLOSE_RESPONSE:
                     return
-            self._pass_on()
+            self._send_user_requests()
         raise ConnectionDropped("the server has closed the connection")
 
-    def _patient_until(self, ping_policy: PingPolicy) -> float:
+    def _next_ping_action_at(self, ping_policy: PingPolicy) -> float:
         """
         Return when to ping a silent server or leave it. That is sooner if locks are held and there is another
         server.
@@ -194,7 +194,7 @@ class OwnedConnectionHandler(ConnectionHandler):
         self.session.send_without_reply(protocol.PING_XID, protocol.PING, b"")
         ping_policy.record_ping(last_reply_at, now())
 
-    def _pass_on(self) -> None:
+    def _send_user_requests(self) -> None:
         """Send the requests that the user has made through the kazoo client, in order."""
         queue: Any = self.client._queue
         while queue:
@@ -205,14 +205,14 @@ class OwnedConnectionHandler(ConnectionHandler):
                 queue.popleft()
                 async_result.set_exception(error)
                 continue
-            if _is_watching(request):
+            if _sets_watch(request):
                 self.asked.append(request.path)
             self.client._pending.append((request, async_result, 0))
             queue.popleft()
-            marker = _authenticated if request.type == Auth.type else _reply
+            marker = _auth_reply_marker if request.type == Auth.type else _reply_marker
             self.session.send_requests(self.session.kazoo_replies, [(request.type, body, marker, None)])
 
-    def _take(self, marker: object, code: int, data: bytes, offset: int) -> object:
+    def _handle_kazoo_message(self, marker: object, code: int, data: bytes, offset: int) -> object:
         """
         Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch
         event.
@@ -229,7 +229,7 @@ class OwnedConnectionHandler(ConnectionHandler):
         if code == protocol.CONNECTION_LOSS and not data:
             return None  # kazoo itself reports the lost connection
         pending: Any = self.client._pending
-        if marker is _authenticated:
+        if marker is _auth_reply_marker:
             # ZooKeeper does not queue authentications, so their replies can overtake those to older requests.
             auth_entry = next(entry for entry in pending if entry[0].type == Auth.type)
             pending.remove(auth_entry)
@@ -243,21 +243,21 @@ class OwnedConnectionHandler(ConnectionHandler):
         # The `OwnedSession` chose the xid when it sent the request.
         pending[0] = request, async_result, header.xid
         response = self._read_response(header, data, offset)
-        if _is_watching(request):
+        if _sets_watch(request):
             self.asked.remove(request.path)
         return response
 
 
-def _is_watching(request: Any) -> bool:
+def _sets_watch(request: Any) -> bool:
     """Return whether one of kazoo's requests sets a watch."""
     return getattr(request, "watcher", None) is not None
 
 
-def _reply(code: int, data: bytes, offset: int) -> None:
+def _reply_marker(code: int, data: bytes, offset: int) -> None:
     """Do nothing. Identifies replies to requests that the user has made through the kazoo client."""
 
 
-def _authenticated(code: int, data: bytes, offset: int) -> None:
+def _auth_reply_marker(code: int, data: bytes, offset: int) -> None:
     """Do nothing. Identifies replies to authentications that the user has made through the kazoo client."""
 
 

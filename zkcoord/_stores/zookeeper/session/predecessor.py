@@ -42,8 +42,8 @@ from zkcoord.errors import AlreadyHeldError
 log = get_logger("acquire")
 
 #: The sessions that a forked child may have inherited. A named owner would mistake their holds for its own.
-_inherited: WeakSet[ZkSession] = WeakSet()
-on_fork_in_child(lambda: _inherited.update(all_sessions()))
+_inherited_sessions: WeakSet[ZkSession] = WeakSet()
+on_fork_in_child(lambda: _inherited_sessions.update(all_sessions()))
 
 
 class PredecessorWatcher:
@@ -52,19 +52,19 @@ class PredecessorWatcher:
 
     Attributes:
         since: the time at which the wait began.
-        suspect: the path of a member that seemed to be an orphan at its first read; empty if there is none.
+        suspected_orphan: the path of a member that seemed to be an orphan at its first read; empty if there is none.
     """
 
     def __init__(self, queue_requests: QueueRequests, contender: Contender) -> None:
         self.since = now()
-        self.suspect = ""
-        self._places = queue_requests
+        self.suspected_orphan = ""
+        self._queue_requests = queue_requests
         self._contender = contender
         self._nearest: tuple[str, bytes] | None = None  # name and data of the member that was read last
-        self._nearest_place = 0  # the index of its queue
+        self._nearest_queue_index = 0  # the index of its queue
         # The acquire or hold that owns the predecessor, if that belongs to the same session.
-        self._before: BaseAcquire | Hold | None = None
-        self._connections = 0  # the number of the connection on which the watches were set
+        self._local_predecessor: BaseAcquire | Hold | None = None
+        self._connection_count = 0  # the number of the connection on which the watches were set
 
     @property
     def blocker(self) -> str | None:
@@ -83,18 +83,18 @@ class PredecessorWatcher:
         name, data = self._nearest or ("", b"")
         if name != self._contender.head or not (process := describe_process(data)):
             return ""
-        path, rule = self._places.spec.queues[self._nearest_place]
+        path, rule = self._queue_requests.spec.queues[self._nearest_queue_index]
         if rule.marker in rule.blockers:
             return f"{path} is held by {process}"
         return f"{path} is held or awaited by a writer: {process}"  # it may wait for other readers
 
     def watch(self, queue_index: int, name: str) -> list[Request]:
         """Return the requests that read and watch a member, or with an empty name the directory."""
-        path = self._places.path_of(queue_index, name)
-        callbacks = self._places.watch_callbacks
+        path = self._queue_requests.path_of(queue_index, name)
+        callbacks = self._queue_requests.watch_callbacks
 
         def on_event(kind: int, _: object, __: object) -> m.Event:
-            predecessor = self._before
+            predecessor = self._local_predecessor
             return m.WatchFired(
                 queue_index,
                 name,
@@ -103,7 +103,7 @@ class PredecessorWatcher:
             )
 
         body = protocol.pack_read(path, is_watched=True)
-        on_reply = partial(self._looked, queue_index, name)
+        on_reply = partial(self._on_watch_reply, queue_index, name)
         # The own members come first: if the predecessor is gone already, the reply about it may lead to the
         # grant.
         return [
@@ -113,17 +113,17 @@ class PredecessorWatcher:
 
     def watch_own_members(self) -> list[Request]:
         """Return the requests that watch the acquire's own members, unless this connection already has the watches."""
-        callbacks = self._places.watch_callbacks
-        session = self._places.session
-        if session.connection_count != self._connections:  # watches end with their connection
+        callbacks = self._queue_requests.watch_callbacks
+        session = self._queue_requests.session
+        if session.connection_count != self._connection_count:  # watches end with their connection
             callbacks.clear()
-            self._connections = session.connection_count
+            self._connection_count = session.connection_count
         unwatched = [node for node in self._contender.nodes if session.chroot + node.path not in callbacks]
         return [self._watch_own(node) for node in unwatched]
 
     def _watch_own(self, node: m.MemberNode) -> Request:
         """Return the request that watches an own member, and leads to `OwnMemberGone` if that is deleted."""
-        path = self._places.session.chroot + node.path
+        path = self._queue_requests.session.chroot + node.path
 
         def on_reply(code: int, data: bytes, offset: int) -> m.Event | None:
             return m.OwnMemberGone(node.name) if code == protocol.NO_NODE else None
@@ -132,13 +132,15 @@ class PredecessorWatcher:
             if kind == protocol.DELETED:
                 return m.OwnMemberGone(node.name)
             # Only its data have changed.
-            self._places.session.send_requests(self._places.mailbox, [self._watch_own(node)])
+            self._queue_requests.session.send_requests(self._queue_requests.mailbox, [self._watch_own(node)])
             return None
 
-        watch = path, self._places.watch_callbacks.setdefault(path, on_event)
+        watch = path, self._queue_requests.watch_callbacks.setdefault(path, on_event)
         return protocol.GET_DATA, protocol.pack_read(path, is_watched=True), on_reply, watch
 
-    def _looked(self, queue_index: int, name: str, code: int, data: bytes, offset: int) -> m.Event | None:
+    def _on_watch_reply(
+        self, queue_index: int, name: str, code: int, data: bytes, offset: int
+    ) -> m.Event | None:
         """
         Return the event for the reply to a read of the predecessor, or of the directory if `name` is empty.
 
@@ -146,8 +148,8 @@ class PredecessorWatcher:
         acquire, or has the blocking member deleted. It returns None while a possible orphan is read a second
         time.
         """
-        queue_requests = self._places
-        session = self._places.session
+        queue_requests = self._queue_requests
+        session = self._queue_requests.session
         path = queue_requests.path_of(queue_index, name)
         if code:
             is_gone = code == protocol.NO_NODE
@@ -160,27 +162,27 @@ class PredecessorWatcher:
         if not name:
             return m.WatchReply(queue_index, name, True, decode_limit(node_data))
         self._nearest = (name, node_data)
-        self._nearest_place = queue_index
-        self._before = session.state.pending_creates.get(path[:-SEQUENCE_DIGITS]) or session.state.holds.get(
-            path
-        )
+        self._nearest_queue_index = queue_index
+        self._local_predecessor = session.state.pending_creates.get(
+            path[:-SEQUENCE_DIGITS]
+        ) or session.state.holds.get(path)
         if self._blocks_tasks():
-            return self._already_held(HELD_BY_TASK, name, node_data)
-        hold = _held_elsewhere(queue_requests, queue_index)
+            return self._stop_as_already_held(HELD_BY_TASK, name, node_data)
+        hold = _hold_through_other_client(queue_requests, queue_index)
         if hold is not None:  # the other client may use other servers, so check that these have the member
-            on_own_hold_read = partial(self._found_own, queue_index, hold)
+            on_own_hold_read = partial(self._on_own_hold_read, queue_index, hold)
             session.send_requests(
                 queue_requests.mailbox,
                 [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), on_own_hold_read, None)],
             )
         stop_retaining_for_wait(queue_requests, queue_index, self.since)
         watch_reply = m.WatchReply(
-            queue_index, name, True, will_not_notify=self._is_silent(node_data, data, offset)
+            queue_index, name, True, will_not_notify=self._will_not_notify(node_data, data, offset)
         )
         if owner_session != session.id or is_known_here(session, path):
             return watch_reply
-        if self.suspect != path:
-            self.suspect = path  # it may have been released just now: read it a second time
+        if self.suspected_orphan != path:
+            self.suspected_orphan = path  # it may have been released just now: read it a second time
             session.send_requests(queue_requests.mailbox, self.watch(queue_index, name))
             return None
         # No acquire and no hold knows the member, so it would never be released.
@@ -189,48 +191,50 @@ class PredecessorWatcher:
             session.inbox.put((session.clean_up.discard, path, True))
         return watch_reply
 
-    def _is_silent(self, node_data: bytes, data: bytes, offset: int) -> bool:
+    def _will_not_notify(self, node_data: bytes, data: bytes, offset: int) -> bool:
         """
         Return whether a semaphore's member will not wake the waiter behind it when it gets its permits.
 
         That is so if its data lack the promise to do that, if it has been written before, or if it is older
         than the current limit: it may then hold its permits already, by an earlier limit.
         """
-        if not self._places.spec.rule.weight:
+        if not self._queue_requests.spec.rule.weight:
             return False
-        is_older = protocol.unpack_zxids(data, offset)[0] < self._places.limit[1]
+        is_older = protocol.unpack_zxids(data, offset)[0] < self._queue_requests.limit[1]
         return (
             is_older
             or protocol.unpack_version(data, offset) != 0
             or not node_data.endswith(WILL_NOTIFY_SUFFIX)
         )
 
-    def _found_own(self, queue_index: int, hold: Hold, code: int, data: bytes, offset: int) -> m.Event | None:
+    def _on_own_hold_read(
+        self, queue_index: int, hold: Hold, code: int, data: bytes, offset: int
+    ) -> m.Event | None:
         """
         Stop the acquire if the owner's hold through another client has turned out to be on the same servers.
         """
         # The hold may have been released just now.
-        if code or _held_elsewhere(self._places, queue_index) is not hold:
+        if code or _hold_through_other_client(self._queue_requests, queue_index) is not hold:
             return None
-        return self._already_held(
+        return self._stop_as_already_held(
             HELD_THROUGH_OTHER_CLIENT, hold.nodes[0].name, protocol.unpack_node(data, offset)[0]
         )
 
-    def _already_held(self, reason: str, name: str, node_data: bytes) -> m.Event:
+    def _stop_as_already_held(self, reason: str, name: str, node_data: bytes) -> m.Event:
         """
         Return a `Stop` with `AlreadyHeldError`. The member that would block forever has this name and data.
         """
         held = f"in the queue as {identity.describe(name, node_data)}"
-        return m.Stop(AlreadyHeldError(self._places.spec.display_path, reason, held))
+        return m.Stop(AlreadyHeldError(self._queue_requests.spec.display_path, reason, held))
 
     def _blocks_tasks(self) -> bool:
         """Whether this thread waits for tasks on its own event loop, which is a deadlock."""
-        spec = self._places.spec
-        holds = self._places.session.state.holds
-        if self._places.mailbox.__class__ is not SimpleQueue:
+        spec = self._queue_requests.spec
+        holds = self._queue_requests.session.state.holds
+        if self._queue_requests.mailbox.__class__ is not SimpleQueue:
             return False
         if not spec.rule.weight:
-            return self._before is not None and _is_blocked(self._before)
+            return self._local_predecessor is not None and _is_blocked(self._local_predecessor)
         holds_of_lock = [hold for hold in list(holds.values()) if hold.path == spec.path]
         names = [hold.nodes[0].name for hold in holds_of_lock if _is_blocked(hold)]
         return spec.rule.limit is not None and free_permits(names, spec.rule.limit) < spec.rule.weight
@@ -246,7 +250,7 @@ def _is_blocked(acquire_or_hold: BaseAcquire | Hold) -> bool:
     return is_used and identity.is_blocked_by_this_thread(acquire_or_hold.task)
 
 
-def _held_elsewhere(queue_requests: QueueRequests, queue_index: int) -> Hold | None:
+def _hold_through_other_client(queue_requests: QueueRequests, queue_index: int) -> Hold | None:
     """
     Return the hold that the acquire's owner has on the same path through another client; None if there is
     none.
@@ -258,7 +262,7 @@ def _held_elsewhere(queue_requests: QueueRequests, queue_index: int) -> Hold | N
     for session in all_sessions():
         if (
             session is not queue_requests.session
-            and session not in _inherited
+            and session not in _inherited_sessions
             and directory.startswith(session.chroot)
         ):
             for marker in rule.peers:

@@ -153,7 +153,7 @@ def unpack_check_error(data: bytes, offset: int) -> int:
 
 def unpack_created(data: bytes, offset: int) -> tuple[str, int, int]:
     """Return path, czxid and owner session from the reply to a CREATE2."""
-    path, offset = _text(data, offset)
+    path, offset = _unpack_text(data, offset)
     czxid, session = _STAT.unpack_from(data, offset)
     return path, czxid, session
 
@@ -166,7 +166,7 @@ def unpack_created_zxid(data: bytes, offset: int) -> int:
 
 def unpack_created_path(data: bytes, offset: int) -> str:
     """Return the path from the reply to a CREATE."""
-    return _text(data, offset)[0]
+    return _unpack_text(data, offset)[0]
 
 
 def unpack_stat(data: bytes, offset: int) -> tuple[int, int]:
@@ -218,7 +218,7 @@ def unpack_children(data: bytes, offset: int) -> Sequence[str]:
     count = _INT.unpack_from(data, offset)[0]
     offset = offset + 4
     for _ in range(count):
-        name, offset = _text(data, offset)
+        name, offset = _unpack_text(data, offset)
         names.append(name)
     return tuple(names)
 
@@ -226,10 +226,10 @@ def unpack_children(data: bytes, offset: int) -> Sequence[str]:
 def unpack_event(data: bytes, offset: int) -> tuple[int, str]:
     """Return the kind and the path of a watch event."""
     # The session's state, of 4 bytes, stands between the kind and the path.
-    return _INT.unpack_from(data, offset)[0], _text(data, offset + 8)[0]
+    return _INT.unpack_from(data, offset)[0], _unpack_text(data, offset + 8)[0]
 
 
-def _text(data: bytes, offset: int) -> tuple[str, int]:
+def _unpack_text(data: bytes, offset: int) -> tuple[str, int]:
     """Return the text at `offset`, and the offset behind it."""
     end = offset + 4 + _INT.unpack_from(data, offset)[0]
     return data[offset + 4 : end].decode(), end

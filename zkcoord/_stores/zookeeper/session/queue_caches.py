@@ -38,13 +38,13 @@ from zkcoord._stores.zookeeper.session.join_limit import LocalContenders
 from zkcoord._stores.zookeeper.session.state import SessionState
 
 #: To watch one member costs as much as this number of names in a list.
-_NAMES_FOR_A_WATCH = 10
+_NAMES_PER_WATCH = 10
 
 #: Other sessions can outdate each new cache. After this number of misses in a row, the waiters bypass the
 #: cache for some lists.
-_MISSES = 3
+_MISSES_BEFORE_BYPASS = 3
 #: The most lists for which they bypass it at a time.
-_LONGEST_REST = 32
+_MAX_UNCACHED_LISTS = 32
 
 
 class CacheUser(Protocol):
@@ -89,7 +89,7 @@ class QueueCaches:
 
     def __init__(self, session: SessionConnection, state: SessionState) -> None:
         self._session = session
-        self._tables = state
+        self._state = state
         self._queues: dict[tuple[str, bool], _CachedQueue] = {}
 
     def request_list(self, request: ListRequest) -> None:
@@ -97,22 +97,22 @@ class QueueCaches:
         Have a `ChildrenListed` event, or the replies to the waiter's own requests, put into the waiter's
         mailbox.
         """
-        key = _key(request.queue_requests)
+        key = _cache_key(request.queue_requests)
         if key not in self._queues:
-            self._queues[key] = _CachedQueue(self._session, self._tables, *key)
-        self._queues[key].ask(request)
+            self._queues[key] = _CachedQueue(self._session, self._state, *key)
+        self._queues[key].add_request(request)
 
     def forget_acquire(self, queue_requests: CacheUser) -> None:
         """Forget an acquire that has ended. If it was the last user of its queue's cache, drop the cache."""
-        if queue := self._queues.get(_key(queue_requests)):
+        if queue := self._queues.get(_cache_key(queue_requests)):
             queue.users.pop(queue_requests, None)
             queue.watchers.pop(queue_requests, None)
             if not queue.users:
-                del self._queues[_key(queue_requests)]
+                del self._queues[_cache_key(queue_requests)]
                 queue.forget()
 
 
-def _key(queue_requests: CacheUser) -> tuple[str, bool]:
+def _cache_key(queue_requests: CacheUser) -> tuple[str, bool]:
     """Return the key of a waiter's cache: the directory, and whether the lock is a semaphore."""
     return queue_requests.directories[0], bool(queue_requests.spec.rule.weight)
 
@@ -132,53 +132,53 @@ class _CachedQueue:
         self.users: dict[CacheUser, None] = {}
         self.watchers: dict[CacheUser, None] = {}
         self._session = session
-        self._tables = state
+        self._state = state
         self._directory = directory
         self._has_limit = has_limit  # whether the lock is a semaphore
         # The number of the connection to which the cache and its watches belong.
-        self._connections = session.connection_count
-        self._mirror: QueueCache | None = None
-        self._watched: dict[str, WatchCallback] = {}  # by the names of the watched members
+        self._connection_count = session.connection_count
+        self._cache: QueueCache | None = None
+        self._watch_callbacks: dict[str, WatchCallback] = {}  # by the names of the watched members
         self._round: list[ListRequest] = []  # the requests of the running round, in the queue's order
-        self._later: list[ListRequest] = []  # the requests for the next round
+        self._next_round: list[ListRequest] = []  # the requests for the next round
         self._misses = 0  # how many rounds in a row have had to list the directory
 
-    def ask(self, request: ListRequest) -> None:
+    def add_request(self, request: ListRequest) -> None:
         """Add a request to the next round, and begin that round unless one is running."""
         self.users[request.queue_requests] = None
-        self._later.append(request)
+        self._next_round.append(request)
         if not self._round:
-            self._begin()
+            self._begin_round()
 
     def forget(self) -> None:
         """Drop the cache and its watches, and notify `watchers`, which would otherwise miss a change."""
-        for name, on_event in self._watched.items():
+        for name, on_event in self._watch_callbacks.items():
             self._session.unwatch(f"{self._directory}/{name}", on_event)
-        self._watched = {}
-        self._mirror = None
-        self._tell()
+        self._watch_callbacks = {}
+        self._cache = None
+        self._notify_watchers()
 
     # --- a round
 
-    def _begin(self) -> None:
+    def _begin_round(self) -> None:
         """
         Begin a round for the waiting requests, if there are any: check the cache if that is cheap, or else
         list.
         """
-        requests = (request for request in self._later if request.queue_requests in self.users)
+        requests = (request for request in self._next_round if request.queue_requests in self.users)
         self._round = sorted(requests, key=lambda request: sequence_of(request.name))
-        self._later = []
+        self._next_round = []
         if not self._round:
             return
-        if self._connections != self._session.connection_count:
-            self._connections = self._session.connection_count
+        if self._connection_count != self._session.connection_count:
+            self._connection_count = self._session.connection_count
             self.forget()
         own_names = [request.name for request in self._round]
-        cache = self._mirror
+        cache = self._cache
         if cache is not None and cache.add_own_members(own_names):
-            unwatched = [name for name in cache.up_to(own_names[-1]) if name not in self._watched]
-            if _NAMES_FOR_A_WATCH * sum(map(self._is_foreign, unwatched)) <= len(cache):
-                read_stat: Request = protocol.EXISTS, protocol.pack_read(self._directory), self._counted, None
+            unwatched = [name for name in cache.up_to(own_names[-1]) if name not in self._watch_callbacks]
+            if _NAMES_PER_WATCH * sum(map(self._is_foreign, unwatched)) <= len(cache):
+                read_stat: Request = protocol.EXISTS, protocol.pack_read(self._directory), self._on_stat, None
                 self._send([*map(self._watch, unwatched), read_stat])
                 return
         self._list()
@@ -186,14 +186,14 @@ class _CachedQueue:
     def _is_foreign(self, name: str) -> bool:
         """Return whether a member belongs to no acquire or hold of this session."""
         path = f"{self._directory}/{name}"
-        return path[:-SEQUENCE_DIGITS] not in self._tables.pending_creates and path not in self._tables.holds
+        return path[:-SEQUENCE_DIGITS] not in self._state.pending_creates and path not in self._state.holds
 
-    def _counted(self, code: int, data: bytes, offset: int) -> None:
+    def _on_stat(self, code: int, data: bytes, offset: int) -> None:
         """
         Handle the directory's stat: end the round from the cache if that is current, or else list the
         directory.
         """
-        cache = self._mirror
+        cache = self._cache
         if code or cache is None:
             self._end_round(None)
             return
@@ -212,8 +212,8 @@ class _CachedQueue:
         if it is not, if the directory may be a job, or if its data do not fit the kind of lock.
         """
         self._misses += 1
-        if not self._misses % _MISSES:
-            self._round[0].local_contenders.uncached_lists_left = min(self._misses, _LONGEST_REST)
+        if not self._misses % _MISSES_BEFORE_BYPASS:
+            self._round[0].local_contenders.uncached_lists_left = min(self._misses, _MAX_UNCACHED_LISTS)
         limit = None
         data_zxid = None
 
@@ -225,12 +225,12 @@ class _CachedQueue:
 
         def on_children(code: int, data: bytes, offset: int) -> None:
             children = () if code else protocol.unpack_children(data, offset)
-            self._mirror = None
+            self._cache = None
             if not code and JOB_LOCK_NAME not in children and bool(limit) == self._has_limit:
                 stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, offset))
                 if stat.data_zxid == data_zxid:
-                    self._mirror = QueueCache(children, stat, limit or None)
-            self._end_round(self._mirror, len(children))
+                    self._cache = QueueCache(children, stat, limit or None)
+            self._end_round(self._cache, len(children))
 
         # Register the watchers now, not with the reply: the event of an older watch can arrive ahead of the
         # reply, and takes the new watch out of the session's table.
@@ -241,7 +241,7 @@ class _CachedQueue:
         }
         self.watchers |= watchers
         is_watched = bool(watchers)
-        watch = (children_key(self._directory), self._tell) if is_watched else None
+        watch = (children_key(self._directory), self._notify_watchers) if is_watched else None
         read_data: Request = protocol.GET_DATA, protocol.pack_read(self._directory), on_data, None
         self._send(
             [
@@ -267,7 +267,7 @@ class _CachedQueue:
             queue_requests = request.queue_requests
             if queue_requests not in self.users:
                 continue
-            if cache is None or self._connections != self._session.connection_count:
+            if cache is None or self._connection_count != self._session.connection_count:
                 self._session.send_requests(queue_requests.mailbox, request.requests)
                 continue
             if request.is_watched:
@@ -276,7 +276,7 @@ class _CachedQueue:
             queue_requests.mailbox.put(
                 (queue_requests.on_cached_list, listed, cache.data_zxid, request.connection_count)
             )
-        self._begin()
+        self._begin_round()
 
     def _send(self, requests: list[Request]) -> None:
         """Send requests whose replies come to the service thread, unless all users have ended."""
@@ -288,39 +288,39 @@ class _CachedQueue:
     def _watch(self, name: str) -> Request:
         """Return a request that watches a member. ``exists`` would leave a watch on a member that is gone."""
         path = f"{self._directory}/{name}"
-        on_event = self._watched.setdefault(name, partial(self._fired, name))
+        on_event = self._watch_callbacks.setdefault(name, partial(self._on_watch_event, name))
         return (
             protocol.GET_DATA,
             protocol.pack_read(path, is_watched=True),
-            partial(self._looked, name),
+            partial(self._on_watch_reply, name),
             (path, on_event),
         )
 
-    def _looked(self, name: str, code: int, data: bytes, offset: int) -> None:
+    def _on_watch_reply(self, name: str, code: int, data: bytes, offset: int) -> None:
         """
         Handle the reply to the request that watches a member. After an error, the cache cannot be kept
         current.
         """
         if code == protocol.NO_NODE:
-            self._gone(name)
+            self._remove_member(name)
         elif code:
             self.forget()
 
-    def _fired(self, name: str, kind: int, *_: object) -> None:
+    def _on_watch_event(self, name: str, kind: int, *_: object) -> None:
         """Handle a member's watch event: remove a deleted member, or else watch it again."""
         if kind == protocol.DELETED:
-            self._gone(name)
-        elif name in self._watched:
+            self._remove_member(name)
+        elif name in self._watch_callbacks:
             self._send([self._watch(name)])
 
-    def _gone(self, name: str) -> None:
+    def _remove_member(self, name: str) -> None:
         """Remove a deleted member from the cache, and notify `watchers`."""
-        self._watched.pop(name, None)
-        if self._mirror is not None:
-            self._mirror.remove(name)
-        self._tell()
+        self._watch_callbacks.pop(name, None)
+        if self._cache is not None:
+            self._cache.remove(name)
+        self._notify_watchers()
 
-    def _tell(self, *_: object) -> None:
+    def _notify_watchers(self, *_: object) -> None:
         """Send `ChildrenChanged` to all `watchers`, and forget them: like a watch, it fires once."""
         watchers, self.watchers = self.watchers, {}
         for queue_requests in watchers:

@@ -74,11 +74,11 @@ WILL_NOTIFY_SUFFIX = b',"tells":true}'
 #: including its share of the headers.
 _FRAMING_BYTES = 16
 
-_OVERLOADED = frozenset(error.code for error in OVERLOAD_ERRORS)
+_OVERLOAD_CODES = frozenset(error.code for error in OVERLOAD_ERRORS)
 
 #: First and longest pause if the server is overloaded, in seconds. It doubles each time.
 _FIRST_PAUSE_S = 0.05
-_LONGEST_PAUSE_S = 1.0
+_MAX_PAUSE_S = 1.0
 
 
 class QueueRequests:
@@ -103,7 +103,7 @@ class QueueRequests:
 
     def __init__(self, session: ZkSession, acquire: BaseAcquire, acl: tuple[ACL, ...]) -> None:
         self.session = session
-        self._attempt = weakref.ref(acquire)  # a cycle would leave each acquire to the garbage collector
+        self._acquire_ref = weakref.ref(acquire)  # a cycle would leave each acquire to the garbage collector
         self.mailbox = acquire.mailbox
         self.spec = acquire.spec
         self.acl = acl
@@ -114,13 +114,15 @@ class QueueRequests:
         self.resumes_at: float | None = None
         self.limit: tuple[int | None, int] = None, 0
         self._pause_s = _FIRST_PAUSE_S
-        self._changed: WatchCallback | None = None  # the one callback for watches on a semaphore's children
-        self._has_missed = False  # whether a member's create has found a directory missing
+        self._on_children_changed: WatchCallback | None = (
+            None  # the one callback for watches on a semaphore's children
+        )
+        self._has_missed_directory = False  # whether a member's create has found a directory missing
 
     @property
     def acquire(self) -> BaseAcquire:
         """The acquire, which owns this object."""
-        acquire = self._attempt()
+        acquire = self._acquire_ref()
         assert acquire is not None
         return acquire
 
@@ -176,13 +178,13 @@ class QueueRequests:
         elif error := budget.error_if_full(self.spec.path, size):
             if cause := explain_full_session(self.session.service):
                 error.add_note(cause)
-            acquire.post(self.not_created(prefix, paths, error))
+            acquire.post(self.on_create_failed(prefix, paths, error))
             return []
         if other_prefixes:
             # A transaction that is too large would leave containers without a first child, which are never removed.
             bytes_per_create = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
             if size + len(paths) * bytes_per_create < DEFAULT_MAX_REQUEST_BYTES and (
-                directory_creates := self._guesses()
+                directory_creates := self._directory_creates()
             ):
                 self.session.send_requests(self.mailbox, directory_creates)
             self.send(self.create_all(prefix, paths, creates))
@@ -193,13 +195,13 @@ class QueueRequests:
             protocol.CREATE if protocol.CREATE2 in self.session.operations.unsupported else protocol.CREATE2
         )
         create = self.session.probing_request(
-            operation, body, partial(self._created, operation, prefix, paths)
+            operation, body, partial(self._on_created, operation, prefix, paths)
         )
         if number or self.session.directories.is_in_use(self.directories[0], now()):
             return [create]
-        return [*self._guesses(), create]
+        return [*self._directory_creates(), create]
 
-    def _created(
+    def _on_created(
         self, operation: int, prefix: str, paths: list[str], code: int, data: bytes, offset: int
     ) -> m.Event | None:
         """Return the event for the reply to a member's create: `Created`, unless it has failed."""
@@ -208,7 +210,7 @@ class QueueRequests:
             self.resumes_at = now()  # recover as after a lost connection, then with a plain create
             return None
         if code:
-            return self.not_created(prefix, paths, EXCEPTIONS[code]())
+            return self.on_create_failed(prefix, paths, EXCEPTIONS[code]())
         path, czxid, session = (
             protocol.unpack_created(data, offset)
             if has_stat
@@ -216,7 +218,7 @@ class QueueRequests:
         )
         return m.Created(prefix, (m.MemberNode(self.spec.path, path.rpartition("/")[2], czxid, session),))
 
-    def not_created(self, prefix: str, paths: list[str], error: Exception) -> m.Event | None:
+    def on_create_failed(self, prefix: str, paths: list[str], error: Exception) -> m.Event | None:
         """
         Return the event for a failed create of members with these paths; None if the acquire recovers later.
         """
@@ -249,7 +251,7 @@ class QueueRequests:
         is_kazoos = self.spec.identifier is not None  # kazoo's locks fail if their directory vanishes
         return not is_kazoos and protocol.CREATE_CONTAINER not in self.session.operations.unsupported
 
-    def _guesses(self) -> list[Request]:
+    def _directory_creates(self) -> list[Request]:
         """
         Return the creates of the directories that may be missing, parents first. A semaphore's contains its
         limit.
@@ -269,11 +271,15 @@ class QueueRequests:
                     flags = protocol.PERSISTENT
                 body = protocol.pack_create(path, data, protocol.pack_acl(self.acl), flags)
                 requests.append(
-                    session.probing_request(operation, body, partial(self._guessed, path, flags, unused_s))
+                    session.probing_request(
+                        operation, body, partial(self._on_directory_create, path, flags, unused_s)
+                    )
                 )
         return requests
 
-    def _guessed(self, path: str, flags: int, unused_s: float, code: int, data: bytes, offset: int) -> None:
+    def _on_directory_create(
+        self, path: str, flags: int, unused_s: float, code: int, data: bytes, offset: int
+    ) -> None:
         """
         Learn from the reply to a directory's create whether later acquires need to send that create.
 
@@ -292,11 +298,13 @@ class QueueRequests:
         """Return the requests that read a queue's members and, for a semaphore, its limit."""
         path = self.directories[queue_index]
         listing = _Listing(self, prefix, queue_index)
-        requests: list[Request] = [(protocol.GET_CHILDREN, protocol.pack_read(path), listing.listed, None)]
+        requests: list[Request] = [
+            (protocol.GET_CHILDREN, protocol.pack_read(path), listing.on_children, None)
+        ]
         if listing.rule.weight:
             # The limit must be read after the list. The members ahead only become fewer, so a member that fits by that
             # list still fits. In the other order, a shrink in between would grant permits by the old limit.
-            requests.append((protocol.GET_DATA, protocol.pack_read(path), listing.read_limit, None))
+            requests.append((protocol.GET_DATA, protocol.pack_read(path), listing.on_limit, None))
         return requests
 
     def list_again(self, prefix: str, is_watched: bool) -> Request:
@@ -330,8 +338,8 @@ class QueueRequests:
 
         watch = None
         if is_watched:
-            self._changed = self._changed or (lambda *_: m.ChildrenChanged())
-            watch = children_key(path), self._changed
+            self._on_children_changed = self._on_children_changed or (lambda *_: m.ChildrenChanged())
+            watch = children_key(path), self._on_children_changed
         return protocol.GET_CHILDREN2, protocol.pack_read(path, is_watched=is_watched), on_reply, watch
 
     def on_cached_list(
@@ -368,7 +376,7 @@ class QueueRequests:
         Handle the reply to a sync with the leader. Pause if the server was overloaded: the next list may be
         outdated.
         """
-        return self.on_refused(self.spec.path, EXCEPTIONS[code]()) if code in _OVERLOADED else None
+        return self.on_refused(self.spec.path, EXCEPTIONS[code]()) if code in _OVERLOAD_CODES else None
 
     def on_refused(self, path: str, error: Exception) -> m.Event | None:
         """
@@ -383,7 +391,7 @@ class QueueRequests:
             return m.Stop(m.Refused(path, error))
         if self.resumes_at is None:
             self.resumes_at = now() + self._pause_s
-            self._pause_s = min(_LONGEST_PAUSE_S, 2 * self._pause_s)
+            self._pause_s = min(_MAX_PAUSE_S, 2 * self._pause_s)
         return None
 
     # --- rare requests, which use kazoo's records
@@ -433,19 +441,19 @@ class QueueRequests:
         The first call only forgets that they exist, so their creates are sent with the next member's. Later
         calls create them one by one, to see the errors.
         """
-        if not self._has_missed:
-            self._has_missed = True
+        if not self._has_missed_directory:
+            self._has_missed_directory = True
             for path in self.directories:
                 self.session.directories.forget(path)
             return ParentsMade()
         for queue_index, (directory, rule) in enumerate(self.spec.queues):
             data = None if rule.limit is None else encode_limit(rule.limit)
-            error = yield from self._make(self.directories[queue_index], data)
+            error = yield from self._create_directory(self.directories[queue_index], data)
             if error is not None:
                 return self.on_refused(directory, error)
         return ParentsMade()
 
-    def _make(self, path: str, data: bytes | None = None) -> Requests[Exception | None]:
+    def _create_directory(self, path: str, data: bytes | None = None) -> Requests[Exception | None]:
         """
         Create a directory, and its parents if they are missing. Return the error; None if the directory now
         exists.
@@ -465,7 +473,7 @@ class QueueRequests:
             if isinstance(error, UnimplementedError) and has_containers:
                 has_containers = False
             elif isinstance(error, NoNodeError) and parent(path) != "/":
-                error = yield from self._make(parent(path))
+                error = yield from self._create_directory(parent(path))
                 if error is not None:
                     return error
             else:
@@ -487,7 +495,7 @@ class QueueRequests:
         if failure is not None:
             if results:
                 with_denied_znode(failure, self.directories[results.index(failure)], "CREATE")
-            return self.not_created(prefix, paths, failure)
+            return self.on_create_failed(prefix, paths, failure)
         queues_and_paths = zip(self.spec.queues, results, strict=True)
         return Created(
             prefix,
@@ -565,27 +573,27 @@ class _Listing:
 
     def __init__(self, queue_requests: QueueRequests, prefix: str, queue_index: int) -> None:
         self.directory, self.rule = queue_requests.spec.queues[queue_index]
-        self._places = queue_requests
+        self._queue_requests = queue_requests
         self._prefix = prefix
-        self._place = queue_index
-        self._connections = queue_requests.session.connection_count
+        self._queue_index = queue_index
+        self._connection_count = queue_requests.session.connection_count
         self._children: Sequence[str] | None = None
 
-    def listed(self, code: int, data: bytes, offset: int) -> m.Event | None:
+    def on_children(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return `ChildrenListed` for the reply with the children, or the event for an error.
 
         Return None if the directory's data must be read first: for a semaphore's limit, or because a child
         has the name of a job's lock, so that the directory may be a job.
         """
-        queue_requests = self._places
-        path = queue_requests.directories[self._place]
+        queue_requests = self._queue_requests
+        path = queue_requests.directories[self._queue_index]
         session = queue_requests.session
         session.state.directories_being_listed.pop(path, None)
-        if self._connections != session.connection_count:
+        if self._connection_count != session.connection_count:
             return None  # an outdated reply; a `Connected` follows
         if code == protocol.NO_NODE:
-            return m.ChildrenListed(self._prefix, self._place, None)
+            return m.ChildrenListed(self._prefix, self._queue_index, None)
         if code:
             return queue_requests.on_refused(
                 self.directory, with_denied_znode(EXCEPTIONS[code](), path, "READ")
@@ -593,34 +601,35 @@ class _Listing:
         self._children = protocol.unpack_children(data, offset)
         if not self.rule.weight:
             if JOB_LOCK_NAME not in self._children:
-                return m.ChildrenListed(self._prefix, self._place, self._children)
+                return m.ChildrenListed(self._prefix, self._queue_index, self._children)
             session.send_requests(
-                queue_requests.mailbox, [(protocol.GET_DATA, protocol.pack_read(path), self._read_job, None)]
+                queue_requests.mailbox,
+                [(protocol.GET_DATA, protocol.pack_read(path), self._on_job_data, None)],
             )
         return None
 
-    def read_limit(self, code: int, data: bytes, offset: int) -> m.Event | None:
+    def on_limit(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed.
         """
         if self._children is None:
             return None
         if code:
-            return self.listed(code, data, offset)
+            return self.on_children(code, data, offset)
         limit = decode_limit(protocol.unpack_node(data, offset)[0])
         if limit:
-            self._places.session.limits.remember(self.directory, limit)
-        self._places.limit = limit, protocol.unpack_zxids(data, offset)[1]
-        return m.ChildrenListed(self._prefix, self._place, self._children, limit)
+            self._queue_requests.session.limits.remember(self.directory, limit)
+        self._queue_requests.limit = limit, protocol.unpack_zxids(data, offset)[1]
+        return m.ChildrenListed(self._prefix, self._queue_index, self._children, limit)
 
-    def _read_job(self, code: int, data: bytes, offset: int) -> m.Event | None:
+    def _on_job_data(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
         Stop the acquire if the directory's data show that it is a job; otherwise return `ChildrenListed`.
         """
-        if code or self._connections != self._places.session.connection_count:
-            return self.listed(code, data, offset)
+        if code or self._connection_count != self._queue_requests.session.connection_count:
+            return self.on_children(code, data, offset)
         if (json_object(protocol.unpack_node(data, offset)[0]) or {}).get("recipe") != JOB_RECIPE:
-            return m.ChildrenListed(self._prefix, self._place, self._children)
+            return m.ChildrenListed(self._prefix, self._queue_index, self._children)
         directory = self.directory
         text = f"{directory} is a job, which this lock would not exclude: lock {directory}/{JOB_LOCK_NAME} instead"
-        return self._places.on_refused(directory, ConfigError(text))
+        return self._queue_requests.on_refused(directory, ConfigError(text))

@@ -20,7 +20,7 @@ from zkcoord._stores.zookeeper.session.connection import SessionConnection
 from zkcoord._stores.zookeeper.session.state import SessionState
 
 
-class _Listed(NamedTuple):
+class _LastList(NamedTuple):
     """
     What the last list of a semaphore's members has shown.
 
@@ -56,9 +56,9 @@ class StalledWaiterCheck:
     ) -> None:
         self.is_running: bool = False
         self._session = session
-        self._tables = state
-        self._at = call_at
-        self._listed: dict[str, _Listed] = {}
+        self._state = state
+        self._call_at = call_at
+        self._last_lists: dict[str, _LastList] = {}
 
     def begin(self) -> None:
         """
@@ -66,9 +66,9 @@ class StalledWaiterCheck:
         """
         if not self.is_running:
             self.is_running = True
-            self._at(now() + semaphore_watches.STALLED_CHECK_S, self._look)
+            self._call_at(now() + semaphore_watches.STALLED_CHECK_S, self._check)
 
-    def _look(self, moment: float) -> float | None:
+    def _check(self, moment: float) -> float | None:
         """
         Request the stat of each semaphore in which a waiter of this session relies on the waiter ahead.
 
@@ -77,33 +77,35 @@ class StalledWaiterCheck:
         self.is_running = False  # before the table is read, so that a later waiter calls `begin`
         limits = {
             directory: limit
-            for directory, _, limit in list(self._tables.waiters_relying_on_predecessor.values())
+            for directory, _, limit in list(self._state.waiters_relying_on_predecessor.values())
         }
-        self._listed = {
-            path: last_list for path, last_list in self._listed.items() if last_list.limit == limits.get(path)
+        self._last_lists = {
+            path: last_list
+            for path, last_list in self._last_lists.items()
+            if last_list.limit == limits.get(path)
         }
         for directory, limit in limits.items():
-            on_stat = partial(self._counted, directory, limit)
+            on_stat = partial(self._on_stat, directory, limit)
             self._session.send_requests(
                 self._session.inbox, [(protocol.EXISTS, protocol.pack_read(directory), on_stat, None)]
             )
         self.is_running = bool(limits)
         return moment + semaphore_watches.STALLED_CHECK_S if limits else None
 
-    def _counted(self, directory: str, limit: int, code: int, data: bytes, offset: int) -> None:
+    def _on_stat(self, directory: str, limit: int, code: int, data: bytes, offset: int) -> None:
         """Handle a directory's stat: list its children, unless too few were deleted since the last list."""
         if code:
             return
         deleted = protocol.unpack_deleted_children(data, offset)
-        last_list = self._listed.get(directory)
+        last_list = self._last_lists.get(directory)
         if last_list is None or (deleted - last_list.deleted) % DELETED_COUNT_MODULUS >= last_list.needed:
-            on_children = partial(self._surveyed, directory, limit, deleted)
+            on_children = partial(self._on_children, directory, limit, deleted)
             self._session.send_requests(
                 self._session.inbox,
                 [(protocol.GET_CHILDREN, protocol.pack_read(directory), on_children, None)],
             )
 
-    def _surveyed(
+    def _on_children(
         self, directory: str, limit: int, deleted: int, code: int, data: bytes, offset: int
     ) -> None:
         """
@@ -111,11 +113,11 @@ class StalledWaiterCheck:
         """
         if code:
             return
-        relying = self._tables.waiters_relying_on_predecessor.copy().items()
+        relying = self._state.waiters_relying_on_predecessor.copy().items()
         waiters = {name: acquire for acquire, (path, name, _) in relying if path == directory}
         grantable, needed = semaphore_watches.find_grantable_waiters(
             protocol.unpack_children(data, offset), waiters, limit
         )
-        self._listed[directory] = _Listed(limit, deleted, needed)
+        self._last_lists[directory] = _LastList(limit, deleted, needed)
         for name in grantable:
             waiters[name].post(PermitsAvailable())

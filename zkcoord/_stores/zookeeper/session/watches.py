@@ -57,12 +57,12 @@ def remove_later(
     watches.
     """
     if not sys.is_finalizing() and kazoo_private.is_live(client):
-        sweep: Any = _Sweep(client, watcher, paths, is_needed)
+        sweep: Any = _WatcherRemover(client, watcher, paths, is_needed)
         client._call(Exists(full_path(client, "/"), None), sweep)
 
 
 @dataclass
-class _Sweep:
+class _WatcherRemover:
     """
     Removes a watcher. It poses as the result object of a dummy request, so kazoo calls it on its connection
     thread.
@@ -102,7 +102,7 @@ class _Sweep:
                     key = path if kind == _DATA else children_key(path)
                     is_watched_by_lock = any(key in watches for watches in lock_watch_tables)
                     if not is_watched_by_lock and (kind, path) not in requested_watches:
-                        removals.append(_Removal(client, path, kind, probing_callbacks))
+                        removals.append(_RemoveWatchesRequest(client, path, kind, probing_callbacks))
         is_unsupported = any(
             protocol.REMOVE_WATCHES in session.operations.unsupported for session in sessions
         )
@@ -116,7 +116,7 @@ class _Sweep:
 
 
 @dataclass
-class _Removal:
+class _RemoveWatchesRequest:
     """
     A ``removeWatches`` request. For kazoo, it is both the request and its result object.
 

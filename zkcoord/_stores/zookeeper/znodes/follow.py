@@ -32,13 +32,13 @@ from zkcoord._stores.zookeeper.znodes.values import Deadline, Timeout, Znode
 from zkcoord.errors import ConfigError, ConnectionLostError, LoginRefusedError, ZkCoordError
 
 #: Longest wait for a watch event before reading again, in seconds.
-_FOLLOW_S = 30.0
+_REREAD_INTERVAL_S = 30.0
 
 #: The maximum number of znodes to read in parallel.
-_AT_ONCE = 1_000
+_MAX_PARALLEL_READS = 1_000
 
 #: The valid values of the argument `what`.
-_WHAT = ("value", "children", "values", "tree")
+_WHAT_CHOICES = ("value", "children", "values", "tree")
 
 
 def follow(
@@ -81,8 +81,8 @@ class Follower:
     def __init__(
         self, path: str, what: str, client: Client, timeout: Timeout, skip_unreadable: bool = False
     ) -> None:
-        if what not in _WHAT:
-            raise ConfigError(f"what must be one of {', '.join(_WHAT)}, not {what!r:.80}")
+        if what not in _WHAT_CHOICES:
+            raise ConfigError(f"what must be one of {', '.join(_WHAT_CHOICES)}, not {what!r:.80}")
         self.path: str = check_znode_path(path)
         self._what = what
         self._skips_unreadable = skip_unreadable
@@ -90,9 +90,11 @@ class Follower:
         self._deadline = Deadline(Deadline.of(timeout).remaining())  # a copy, which `close` can change
         # The deadline for a state that is yielded in any case, such as the first. With ``timeout=0``, it allows one
         # try.
-        self._first_by = Deadline.for_try(0, client) if self._deadline.is_over else self._deadline
-        self._news: deque[str | None] = deque()  # paths of changed znodes; None: anything may have changed
-        self._is_certain = False  # yield the next state even if it looks the same
+        self._first_state_deadline = Deadline.for_try(0, client) if self._deadline.is_over else self._deadline
+        self._changed_paths: deque[str | None] = (
+            deque()
+        )  # paths of changed znodes; None: anything may have changed
+        self._must_yield = False  # yield the next state even if it looks the same
         self._wake = OneShotEvent()
         self._session: int | None = None  # the client's session id when the last iteration ended
         self._is_closed = False
@@ -102,9 +104,9 @@ class Follower:
         self._stale = {self.path}  # the paths that must be read again
         self._nodes: dict[str, Znode] = {}  # the copy of the znodes, by path
         self._names: dict[str, frozenset[str]] = {}  # the copy of their children's names, by path
-        # The `_state` that was last yielded. `self` differs from every state, so it means that the next one is
+        # The `_status_line` that was last yielded. `self` differs from every state, so it means that the next one is
         # yielded.
-        self._last: object = self
+        self._last_state: object = self
         # The process id, client and watcher with which watches were set; None before the first read.
         self._watching: tuple[int, KazooClient, _Watcher] | None = None
 
@@ -120,9 +122,9 @@ class Follower:
         """Wait until the state differs from the last one, and return it. Stop after the timeout or `close`."""
         coordinator = Coordinator.of(self._client)
         watcher = _watchers.setdefault(coordinator.client, _Watcher())
-        coordinator.client.add_listener(self._hear)
+        coordinator.client.add_listener(self._on_connection_state)
         if self._session != coordinator.session_id:  # the session has ended between two iterations
-            self._hear(KazooState.LOST)
+            self._on_connection_state(KazooState.LOST)
         try:
             while True:
                 wake = OneShotEvent()
@@ -131,35 +133,35 @@ class Follower:
                     break
                 watcher.add(self)
                 self._watching = os.getpid(), coordinator.client, watcher
-                self._mark()
-                if self._is_certain:
+                self._mark_stale()
+                if self._must_yield:
                     # Report the state even if it looks the same: a znode may have come and gone.
-                    self._is_certain = False
-                    self._last = self
-                deadline = self._first_by if self._last is self else self._deadline
+                    self._must_yield = False
+                    self._last_state = self
+                deadline = self._first_state_deadline if self._last_state is self else self._deadline
                 ends_at = deadline.at
                 try:
-                    self._look(coordinator, deadline, watcher)
-                    if (state := self._state()) != self._last:
-                        self._last = state
-                        return None if state is None else self._shown()
+                    self._read_stale(coordinator, deadline, watcher)
+                    if (state := self._state()) != self._last_state:
+                        self._last_state = state
+                        return None if state is None else self._current_value()
                 except ZkCoordError as error:
                     # A refused login has ended the deadline, but not the iteration.
                     if isinstance(error, LoginRefusedError):
                         deadline.at = ends_at
                     elif isinstance(error, ConnectionLostError) and deadline.is_over:
                         break
-                    self._last = self  # after an error, report the next state even if it is the same
+                    self._last_state = self  # after an error, report the next state even if it is the same
                     raise
-                wake.wait_until(deadline.within(_FOLLOW_S).at)
+                wake.wait_until(deadline.within(_REREAD_INTERVAL_S).at)
                 if deadline.is_over:
                     break
                 # No event has come for a while. Read again, in case a watch was lost.
-                if not self._news:
+                if not self._changed_paths:
                     self._stale.add(self.path)
         finally:
             self._session = coordinator.session_id
-            coordinator.client.remove_listener(self._hear)
+            coordinator.client.remove_listener(self._on_connection_state)
             if self._is_closed:  # it may have set more watches since `close`
                 self._unwatch()
         raise StopIteration
@@ -169,7 +171,7 @@ class Follower:
         self._is_closed = True
         # Expire the deadlines, to end a read that waits for a connection.
         self._deadline.at = 0.0
-        self._first_by.at = 0.0
+        self._first_state_deadline.at = 0.0
         self._wake.set()
         self._unwatch()
 
@@ -184,12 +186,12 @@ class Follower:
                 paths = {self.path, *self._nodes, *self._names, *self._stale}
                 remove_later(client, watcher, paths, watcher.is_needed)
 
-    def _needs(self, path: str) -> bool:
+    def _needs_watch(self, path: str) -> bool:
         """Return whether this follower needs a watch on `path`, which is its own path or below it."""
         is_followed = path == self.path or self._what == "tree"
         return not self._is_closed and (is_followed or (self._what == "values" and parent(path) == self.path))
 
-    def _hear(self, state: str) -> None:
+    def _on_connection_state(self, state: str) -> None:
         """
         Handle a change of kazoo's connection state: after a lost session, read everything again, and yield the
         result.
@@ -197,33 +199,33 @@ class Follower:
         This is needed because watches do not always report that a session or client has ended.
         """
         if state == KazooState.LOST:
-            self._is_certain = True
-            self._tell(None)
+            self._must_yield = True
+            self._notify_change(None)
 
-    def _tell(self, path: str | None) -> None:
+    def _notify_change(self, path: str | None) -> None:
         """
         Report that the znode at `path` has changed, or any znode if that is None, and wake the follower.
         Thread-safe.
         """
-        self._news.append(path)
+        self._changed_paths.append(path)
         self._wake.set()
 
-    def _mark(self) -> None:
-        """Take the reported changes from `_news`, and mark the paths that concern this follower as stale."""
-        while self._news:
-            path = self._news.popleft()
+    def _mark_stale(self) -> None:
+        """Take the reported changes from `_changed_paths`, and mark the paths that concern this follower as stale."""
+        while self._changed_paths:
+            path = self._changed_paths.popleft()
             if path is None:
                 self._stale |= {self.path, *self._nodes, *self._names}
             # Other followers of the client may watch more.
             elif self._what == "tree" or path == self.path or path in self._nodes:
                 self._stale.add(path)
 
-    def _look(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
+    def _read_stale(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
         """Read the stale znodes again, with watches. After an error, they stay stale."""
         while self._stale:
             # The znode itself comes first, and alone: unlike its children, it has to be readable.
             is_root = self.path in self._stale
-            batch = [self.path] if is_root else list(islice(self._stale, _AT_ONCE))
+            batch = [self.path] if is_root else list(islice(self._stale, _MAX_PARALLEL_READS))
             methods: list[partial[IAsyncResult[Any]]] = []
             if self._what in ("value", "tree") or (self._what == "values" and not is_root):
                 methods.append(partial(KazooClient.get_async, watch=watcher))
@@ -235,14 +237,14 @@ class Follower:
             replies = read_all(requests, coordinator, deadline, absence_errors)
             self._stale.difference_update(batch)
             for (path, _), reply in zip(requests, replies, strict=True):
-                self._note(path, reply)
+                self._store_reply(path, reply)
             # The znode is missing, so watch for its creation. If it exists by now, read it again.
             if is_root and None in replies:
                 exists = partial(KazooClient.exists_async, watch=watcher)
                 if read_all([(self.path, exists)], coordinator, deadline) != [None]:
                     self._stale.add(self.path)
 
-    def _note(self, path: str, reply: Any) -> None:
+    def _store_reply(self, path: str, reply: Any) -> None:
         """
         Update the copy from one reply: None for a missing znode, a tuple of data and stat, or a list of children.
 
@@ -282,7 +284,7 @@ class Follower:
             return None
         return {path: (node.stat.czxid, node.stat.mzxid) for path, node in self._nodes.items()}
 
-    def _shown(self) -> Any:
+    def _current_value(self) -> Any:
         """
         Return the value to yield for the current state, in the form that `what` selects. The znode must exist.
         """
@@ -310,10 +312,10 @@ class HeadFollower(Follower):
         self._order = order
         self._head: str | None = None  # the head's path; in `_nodes` while it is watched
 
-    def _needs(self, path: str) -> bool:
+    def _needs_watch(self, path: str) -> bool:
         return not self._is_closed and path in (self.path, self._head)
 
-    def _look(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
+    def _read_stale(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
         """
         Read the stale znodes again. If the head has gone, find and watch the new head, or else watch the children.
         """
@@ -321,7 +323,7 @@ class HeadFollower(Follower):
             self._stale.update(self._nodes)
         head = self._head or ""
         old_head_node = self._nodes.get(head)
-        super()._look(coordinator, deadline, watcher)
+        super()._read_stale(coordinator, deadline, watcher)
         if (
             old_head_node
             and (new_head_node := self._nodes.get(head))
@@ -333,7 +335,7 @@ class HeadFollower(Follower):
         self._head = self._find_head(coordinator, deadline, None)
         if self._head is not None:
             self._stale.add(self._head)
-            super()._look(coordinator, deadline, watcher)
+            super()._read_stale(coordinator, deadline, watcher)
         if self._head not in self._nodes:  # There is none, it has just left, or its ACL allows no watch.
             self._head = self._find_head(coordinator, deadline, watcher)
 
@@ -377,9 +379,9 @@ class _Watcher:
     def is_needed(self, path: str) -> bool:
         """Whether any follower still watches a path."""
         with self._lock:
-            return any(follower._needs(path) for follower in self._above(path))
+            return any(follower._needs_watch(path) for follower in self._followers_at_or_above(path))
 
-    def _above(self, path: str | None) -> list[Follower]:
+    def _followers_at_or_above(self, path: str | None) -> list[Follower]:
         """Return the followers of a path and of its ancestors; None = all followers."""
         characters = enumerate(f"{path}/")
         followed_paths = (
@@ -398,10 +400,10 @@ class _Watcher:
             # The znode may be gone again before it is read, so its followers must yield even an unchanged state.
             if event.type == EventType.CREATED:
                 for follower in self._followers.get(event.path, ()):
-                    follower._is_certain = True
-            followers = self._above(path)
+                    follower._must_yield = True
+            followers = self._followers_at_or_above(path)
         for follower in followers:
-            follower._tell(path)
+            follower._notify_change(path)
 
 
 # The shared watcher of each client.

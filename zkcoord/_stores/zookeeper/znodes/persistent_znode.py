@@ -136,7 +136,7 @@ class PersistentZnode(PersistentEntry):
                     if data is None:
                         set_result_once(done, await self._remove(znode))
                         return self._end("deleted")
-                    if not await self._is_so(znode, data):
+                    if not await self._check_or_advance(znode, data):
                         break  # read again
                     if last_seen is not None and _was_deleted(last_seen, znode):
                         self._warn_restored("deleted")
@@ -193,7 +193,7 @@ class PersistentZnode(PersistentEntry):
         self._czxid = 0
         self._noted.pop(self, None)
 
-    async def _is_so(self, znode: Znode | None, data: bytes) -> bool:
+    async def _check_or_advance(self, znode: Znode | None, data: bytes) -> bool:
         """
         Return whether `znode`, which was just read, is ours and has `data`. It is None if it does not exist.
 
@@ -207,7 +207,7 @@ class PersistentZnode(PersistentEntry):
         session = Coordinator.of(self._coordinator).session_id if self.is_ephemeral else 0
         if znode is not None and self._is_ours(znode):
             self._czxid = znode.stat.czxid
-            # If our znode belongs to an earlier session, `_make` replaces it below.
+            # If our znode belongs to an earlier session, `_try_create` replaces it below.
             if znode.stat.ephemeralOwner == session:
                 if znode.data != data:
                     if znode.data not in self._written | self._sent:
@@ -228,18 +228,18 @@ class PersistentZnode(PersistentEntry):
             self._end("replaced")
             return False
         elif znode is not None:
-            self._check_alone(znode)
-            if not self._may_be_keepers(znode):
+            self._check_no_children(znode)
+            if not self._may_be_from_predecessor(znode):
                 check_not_foreign(self.path, znode.data)
         elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
             # Another client has deleted it, perhaps to create it again.
             self._missed = self._czxid
             await asyncio.sleep(SUCCESSOR_S)
             return False
-        await self._make(znode, data)
+        await self._try_create(znode, data)
         return False
 
-    async def _make(self, old_znode: Znode | None, data: bytes) -> None:
+    async def _try_create(self, old_znode: Znode | None, data: bytes) -> None:
         """
         Try once to create the znode with `data`. The same transaction deletes `old_znode`, unless that is None.
 
@@ -280,7 +280,7 @@ class PersistentZnode(PersistentEntry):
         if znode is not None:
             if not self._is_ours(znode):
                 return False
-            self._check_alone(znode)
+            self._check_no_children(znode)
         session = self._session if znode is None else znode.stat.ephemeralOwner
         current_session = Coordinator.of(self._coordinator).session_id
         if znode is not None and session not in (0, current_session):
@@ -307,12 +307,12 @@ class PersistentZnode(PersistentEntry):
                 extra=as_event("znode.restored", path=self.path, change=change),
             )
 
-    def _check_alone(self, znode: Znode) -> None:
+    def _check_no_children(self, znode: Znode) -> None:
         """Raise `QueueConflictError` if the znode has children, since the server would refuse to delete it."""
         if znode.stat.numChildren:
             raise QueueConflictError(self.path, (), "children")
 
-    def _may_be_keepers(self, znode: Znode) -> bool:
+    def _may_be_from_predecessor(self, znode: Znode) -> bool:
         """
         Return whether an earlier object of this kind may have created the znode, so that its data may be removed.
 

@@ -11,7 +11,7 @@ from tests.support.faults.sessions import Background, members
 from tests.support.front_ends.loops import until
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import AsyncZkLock, Coordinator, ZkLock
-from zkcoord._stores.zookeeper.session.join_limit import MOST_JOINING
+from zkcoord._stores.zookeeper.session.join_limit import MAX_JOINING_TASKS
 
 pytestmark = pytest.mark.timing
 
@@ -30,7 +30,7 @@ def test_they_share_a_list_and_pass_the_lock_on_without_another(
         return proxy.requests[Op.GET_CHILDREN] - before
 
     def waiting() -> int:
-        return sum(map(len, list(service._shared.values())))
+        return sum(map(len, list(service._next_readers_by_reads.values())))
 
     held_back = proxy.hold_reply(Op.GET_CHILDREN)
 
@@ -63,15 +63,15 @@ def test_only_some_tasks_ask_for_their_places_at_once(
 
     async def main() -> None:
         held_back = proxy.hold_reply(Op.CREATE2)
-        flood = [asyncio.create_task(use(number)) for number in range(3 * MOST_JOINING)]
-        await until(lambda: MOST_JOINING <= proxy.requests[Op.CREATE2] - before)
+        flood = [asyncio.create_task(use(number)) for number in range(3 * MAX_JOINING_TASKS)]
+        await until(lambda: MAX_JOINING_TASKS <= proxy.requests[Op.CREATE2] - before)
         with pytest.raises(TimeoutError):
             await use(-1, timeout=0.1)
         flood.pop().cancel()
         await until(
-            lambda: 3 * MOST_JOINING - 1 == sum(map(len, session.state.join_permits_by_loop.values()))
+            lambda: 3 * MAX_JOINING_TASKS - 1 == sum(map(len, session.state.join_permits_by_loop.values()))
         )
-        assert MOST_JOINING == proxy.requests[Op.CREATE2] - before
+        assert MAX_JOINING_TASKS == proxy.requests[Op.CREATE2] - before
         held_back.release()
         assert all(await asyncio.gather(*flood))
 
@@ -85,7 +85,7 @@ def test_a_blocked_event_loop_holds_up_no_other(proxied: Coordinator, root: str)
             pass
 
     async def block() -> None:
-        flood = [asyncio.create_task(use(number)) for number in range(2 * MOST_JOINING)]
+        flood = [asyncio.create_task(use(number)) for number in range(2 * MAX_JOINING_TASKS)]
         await asyncio.sleep(0)
         is_blocked.set()
         go_on.wait(PATIENCE_S)
