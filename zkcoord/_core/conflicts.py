@@ -1,6 +1,5 @@
 """
-The error for a path that another kind of lock uses, on every store: it names that kind, and what to use
-instead.
+The error for a path that another kind of lock uses, on every store: it names that kind, and what to use instead.
 
 On ZooKeeper, each holder or waiter of a lock is a *member*: a child znode of the lock's path. A *marker* in
 its name, such as ``lock-``, shows the kind of lock. A *dialect* is another library's scheme for these names.
@@ -52,8 +51,7 @@ def wrong_kind_error(
     """
     Return the error for a path that is in use as a lock of this `kind`.
 
-    `children` are the names of the conflicting znodes, and `holder` is a process that holds the lock, if
-    known.
+    `children` are the names of the conflicting znodes, and `holder` is a process that holds the lock, if known.
     """
     error = QueueConflictError(path, tuple(children) or (kind,))
     error.__notes__ = [

@@ -34,8 +34,7 @@ class SeenLimits:
 
     def remember(self, key: Hashable, limit: int) -> None:
         """
-        Remember the limit of the semaphore `key`. If there are too many, forget the one that was seen longest
-        ago.
+        Remember the limit of the semaphore `key`. If there are too many, forget the one that was seen longest ago.
         """
         self._limits[key] = limit
         with suppress(KeyError):  # Another thread has just removed the entry.
@@ -75,8 +74,7 @@ def bad_limit_error(directory: str, rule: Rule, recorded: int | None) -> ZkCoord
     Return the error for a semaphore whose recorded limit does not suit the caller.
 
     Args:
-        rule: has the limit that the caller expects, if any, and as `weight` the number of permits that it
-            wants.
+        rule: has the limit that the caller expects, if any, and as `weight` the number of permits that it wants.
         recorded: the limit on the store; None if there is none, 0 if the directory has other data.
     """
     if recorded == 0:

@@ -4,10 +4,9 @@ The messages of the state machine that acquires a lock on ZooKeeper (`zookeeper.
 The machine does no I/O. It gets *events*, and returns *commands*. Its caller carries these out, and *reports*
 their results as new events. The last command has the *outcome*.
 
-A lock's *directory* is the znode at its path. Each holder or waiter creates a *member*: a child of the
-directory, whose name ends in a sequence number. The members form the lock's *queue*, and the lock is
-*granted* to a member that has no conflicting member ahead of it. A semaphore's *limit* is its number of
-permits, and is recorded in its directory.
+A lock's *directory* is the znode at its path. Each holder or waiter creates a *member*: a child of the directory, whose
+name ends in a sequence number. The members form the lock's *queue*, and the lock is *granted* to a member that has no
+conflicting member ahead of it. A semaphore's *limit* is its number of permits, and is recorded in its directory.
 
 These fields mean the same in all messages:
 
@@ -140,8 +139,7 @@ class WatchReply(Message):
 
     Attributes:
         exists: if False, the member is gone, and no watch was set.
-        limit: the semaphore's recorded limit at that moment; None if the directory has no data, 0 if it has
-            other data.
+        limit: the semaphore's recorded limit at that moment; None if the directory has no data, 0 if it has other data.
         will_not_notify: whether the watched member of a semaphore cannot be relied on to write its znode when
             it is granted. That write would wake the waiter behind it.
     """
@@ -187,9 +185,7 @@ class DeadlineConfirmed(Message):
 
 @dataclass(eq=False, repr=False)
 class Withdrawn(Message):
-    """
-    The reply to `Withdraw`. If `is_done` is False, one of the members was gone, and nothing was deleted.
-    """
+    """The reply to `Withdraw`. If `is_done` is False, one of the members was gone, and nothing was deleted."""
 
     prefix: str
     is_done: bool
@@ -200,8 +196,7 @@ class Stop(Message):
     """
     End the acquire without the lock.
 
-    `cause` is an object of one of the next five classes, or an `AlreadyHeldError`. The outcome has the same
-    `cause`.
+    `cause` is an object of one of the next five classes, or an `AlreadyHeldError`. The outcome has the same `cause`.
     """
 
     cause: object
@@ -224,8 +219,7 @@ class ClientEnded(Message):
 
 class HasPairedHold(Message):
     """
-    The same owner has acquired the write lock in the meantime: acquire the read lock again, paired with that
-    lock.
+    The same owner has acquired the write lock in the meantime: acquire the read lock again, paired with that lock.
     """
 
 
@@ -357,9 +351,7 @@ class Unwatch(Message):
 
 @dataclass(eq=False, repr=False)
 class RecordLimit(Message):
-    """
-    Record a semaphore's limit in its directory, unless it has one; then list again. Report `ChildrenListed`.
-    """
+    """Record a semaphore's limit in its directory, unless it has one; then list again. Report `ChildrenListed`."""
 
     prefix: str
     queue_index: int
@@ -368,10 +360,7 @@ class RecordLimit(Message):
 
 @dataclass(eq=False, repr=False)
 class ConfirmDeadline(Message):
-    """
-    Wait until the session is proven to last long enough for the lock to be granted. Report
-    `DeadlineConfirmed`.
-    """
+    """Wait until the session is proven to last long enough for the lock to be granted. Report `DeadlineConfirmed`."""
 
     prefix: str
 
@@ -388,11 +377,9 @@ class Abandon(Message):
 @dataclass(eq=False, repr=False)
 class Withdraw(Message):
     """
-    Delete the acquire's own members, `nodes`, but only if all `blockers` still exist; atomically. Report
-    `Withdrawn`.
+    Delete the acquire's own members, `nodes`, but only if all `blockers` still exist; atomically. Report `Withdrawn`.
 
-    `blockers` are the names of members ahead in the queue `queue_index`. If one is gone, the acquire may yet
-    succeed.
+    `blockers` are the names of members ahead in the queue `queue_index`. If one is gone, the acquire may yet succeed.
     """
 
     prefix: str
@@ -470,8 +457,7 @@ class SequenceExhausted(Message):
 @dataclass(eq=False, repr=False)
 class Stopped(Message):
     """
-    A `Stop` has ended the acquire. `position` is how many members were ahead in the last listing; None
-    without one.
+    A `Stop` has ended the acquire. `position` is how many members were ahead in the last listing; None without one.
     """
 
     cause: object

@@ -1,6 +1,5 @@
 """
-Notices when the thread that keeps locks alive could not run, so that a lost lock is not blamed on the
-servers.
+Notices when the thread that keeps locks alive could not run, so that a lost lock is not blamed on the servers.
 
 A *stall* lasts from the time at which that thread was due to run until it did run.
 """
@@ -25,18 +24,14 @@ class StallTracker:
 
     def record_run(self, moment: float, again: float) -> None:
         """
-        Record that the thread runs at `moment`, and will call this again by the time `again` unless it is
-        stalled.
+        Record that the thread runs at `moment`, and will call this again by the time `again` unless it is stalled.
         """
         if moment - self._next_run_at >= STALL_S:
             self._past_stalls.append((self._next_run_at, moment))
         self._next_run_at = max(moment, again)
 
     def longest_s(self, since: float) -> float:
-        """
-        Return the length of the longest stall that has ended at or after the time `since`; 0 if there is
-        none.
-        """
+        """Return the length of the longest stall that has ended at or after the time `since`; 0 if there is none."""
         return max((end - begin for begin, end in list(self._past_stalls) if end >= since), default=0.0)
 
     def running_s(self, since: float, moment: float) -> float:
@@ -59,8 +54,7 @@ class StallTracker:
             term_s: how long the store keeps a lock without a heartbeat: the session timeout or the lease.
             setting: the name under which the user can raise `term_s`.
         """
-        # Include a stall in progress: after a pause, another thread may call this before the stalled one has
-        # run again.
+        # Include a stall in progress: after a pause, another thread may call this before the stalled one has run again.
         stalls = {self._next_run_at: moment} | dict(list(self._past_stalls))
         since = deadline - term_s
         stalls_in_term = [

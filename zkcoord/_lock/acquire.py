@@ -1,6 +1,5 @@
 """
-The part of acquiring a lock that is the same on every store: what happens in this process, before any
-request.
+The part of acquiring a lock that is the same on every store: what happens in this process, before any request.
 
 An *owner* is the thread, task or name (``owner=``) for which a lock is acquired. Each successful acquire
 returns a *grant*. All grants of one owner on one lock share a *hold*, which is the lock as the store knows
@@ -11,8 +10,7 @@ An acquire first looks up its keys in the client's `OwnerTable`:
 
 - If the owner has a hold, the acquire re-enters it, and needs no request.
 - If another acquire of the owner is running, it waits for that acquire to end, and looks up the keys again.
-- Otherwise it registers itself under the keys, and the store's subclass of `BaseAcquire` joins the lock's
-  queue.
+- Otherwise it registers itself under the keys, and the store's subclass of `BaseAcquire` joins the lock's queue.
 
 A database transaction that has written under a lock can *keep* that lock until it ends, even after the program
 has released it.
@@ -112,8 +110,7 @@ class BaseAcquire:
         mailbox: the queue in which that thread or task receives events and replies.
         spec: the lock's paths and options.
         is_try: whether the acquire is non-blocking: it fails as soon as another member is ahead.
-        is_upgrade: whether it is a ``try_upgrade``, which ignores the owner's own read member. Requires
-            `is_try`.
+        is_upgrade: whether it is a ``try_upgrade``, which ignores the owner's own read member. Requires `is_try`.
         task: a weak reference to the asyncio task that runs the acquire, even if the lock is one for threads.
         hold_ref: a list with the hold in it, from the grant until that grant is released; otherwise empty.
         members: the full paths of the members that were granted; otherwise empty.
@@ -153,8 +150,7 @@ class BaseAcquire:
 
     def has_to_queue(self) -> bool:
         """
-        Return whether the owner neither holds the lock nor is acquiring it. Call this before
-        `reenter_or_register`.
+        Return whether the owner neither holds the lock nor is acquiring it. Call this before `reenter_or_register`.
         """
         # A lost hold remains in the table until it is cleaned up.
         entry = self._owners.get(self.keys[0])
@@ -180,15 +176,13 @@ class BaseAcquire:
             waited for another acquire. None if it is registered, and must now join the lock's queue.
 
         Raises:
-            AlreadyHeldError: the owner holds the lock, but may not re-enter it. `_check_reentry` lists the
-                reasons.
+            AlreadyHeldError: the owner holds the lock, but may not re-enter it. `_check_reentry` lists the reasons.
             UpgradeError: the owner holds the read lock, and would wait for the write lock forever.
             GrantLostError: the owner has lost this lock, and has not released it.
         """
         owners = self._owners
         keys = self.keys
-        # Check first: the loop may wait for another acquire, or re-enter a hold that has replaced the lost
-        # one.
+        # Check first: the loop may wait for another acquire, or re-enter a hold that has replaced the lost one.
         self._check_not_lost()
         # Only under these frameworks can a transaction keep a lock.
         if "django.db" in sys.modules or "sqlalchemy" in sys.modules:
@@ -205,9 +199,8 @@ class BaseAcquire:
                     if stop is not None:
                         return Stopped(stop.cause, None)
                     continue
-                # Read the table before the hold's state. Another thread may be releasing the hold, and
-                # removes it from the table last: so if a key is missing for that reason, the checks below see
-                # the release.
+                # Read the table before the hold's state. Another thread may be releasing the hold, and removes it from
+                # the table last: so if a key is missing for that reason, the checks below see the release.
                 has_all_paths = all(owners.get(other_key) is entry for other_key in keys)
                 hold_ref = [entry]
                 is_held = entry.loss() is None
@@ -224,8 +217,7 @@ class BaseAcquire:
         Return whether this acquire should give up, because an open transaction may block it forever.
 
         That is assumed once a transaction alone has kept a lock for `waits.MAX_WAIT_S`, if it is the caller's
-        transaction, or the lock has one of these paths. Also sets `deadlock_check_at` to the time of the next
-        check.
+        transaction, or the lock has one of these paths. Also sets `deadlock_check_at` to the time of the next check.
         """
         remaining_s = waits.remaining_wait_s([path for path, _, _ in self.keys])
         self.deadlock_check_at = clock.now() + remaining_s
@@ -242,9 +234,8 @@ class BaseAcquire:
         """
         Return the owner's hold on the other side of this read/write lock; None if it has none.
 
-        An owner may hold both sides if it acquires the read lock under its write lock, or calls
-        ``try_upgrade`` under its read lock. The earlier hold is then the *paired hold*, for which the new
-        acquire does not wait.
+        An owner may hold both sides if it acquires the read lock under its write lock, or calls ``try_upgrade`` under
+        its read lock. The earlier hold is then the *paired hold*, for which the new acquire does not wait.
 
         Raises:
             UpgradeError: the owner holds the read lock, and would wait for the write lock forever.
@@ -298,9 +289,8 @@ class BaseAcquire:
                 if owners.get(hold.keys[0]) is not hold or not kept.is_held_only_by_transaction:
                     continue
                 if hold not in callers_holds:
-                    # Another request's transaction keeps it. That matters only if the transaction can stay
-                    # open while its thread serves this request, which would then re-enter the hold as the
-                    # same owner.
+                    # Another request's transaction keeps it. That matters only if the transaction can stay open while
+                    # its thread serves this request, which would then re-enter the hold as the same owner.
                     _, _, kept_owner_key = hold.keys[0]
                     is_same_owner = kept_owner_key == self.owner.key
                     if (
@@ -367,13 +357,11 @@ class BaseAcquire:
 
     def _check_caller(self, hold: Hold, *, must_own_all_grants: bool = False) -> None:
         """
-        Raise `AlreadyHeldError` if the hold belongs to another caller, which only shares its thread with this
-        one.
+        Raise `AlreadyHeldError` if the hold belongs to another caller, which only shares its thread with this one.
 
-        One thread, and so one owner, can run separate *callers*, such as the calls of a thread pool, or
-        greenlets. They must not be inside the lock together. It is enough that one of the hold's grants is
-        this caller's, unless `must_own_all_grants` is set. An upgrade sets it, since no other reader may be
-        inside with the writer.
+        One thread, and so one owner, can run separate *callers*, such as the calls of a thread pool, or greenlets. They
+        must not be inside the lock together. It is enough that one of the hold's grants is this caller's, unless
+        `must_own_all_grants` is set. An upgrade sets it, since no other reader may be inside with the writer.
         """
         first_conflict = why_separate(hold.caller, self.owner)
         if first_conflict or (must_own_all_grants and hold.caller is not None):
@@ -387,8 +375,7 @@ class BaseAcquire:
         """
         Wait until `other`, an acquire of the same owner, is no longer registered under `key`.
 
-        Return None then. Return a `Stop` if this acquire must end first, as after a timeout or a
-        cancellation.
+        Return None then. Return a `Stop` if this acquire must end first, as after a timeout or a cancellation.
 
         Raises:
             UpgradeError, AlreadyHeldError: the owner holds this path in a way that would make it wait for itself.
@@ -396,8 +383,7 @@ class BaseAcquire:
         """
         paired_hold = self.find_paired_hold() if self.spec.peer_markers else None
         if paired_hold is not None and self.spec.is_shared and not other.spec.more:
-            # The other reader would wait in the queue for its owner's write lock. Make it use that hold
-            # instead.
+            # The other reader would wait in the queue for its owner's write lock. Make it use that hold instead.
             other.post(Stop(HasPairedHold()))
         self.has_waited = True
         if paired_hold is not None and self.is_upgrade and not other.is_try:

@@ -1,6 +1,5 @@
 """
-`Driver` describes a kind of store, such as ZooKeeper or Redis: which clients are meant for it, and what it
-can do.
+`Driver` describes a kind of store, such as ZooKeeper or Redis: which clients are meant for it, and what it can do.
 """
 
 from abc import ABC, abstractmethod
@@ -9,8 +8,7 @@ from functools import lru_cache
 
 class Driver(ABC):
     """
-    The description of one kind of store. There is one object for each kind, and the module `drivers` lists
-    them.
+    The description of one kind of store. There is one object for each kind, and the module `drivers` lists them.
 
     Recipes and commands ask the driver what the store can do, and never which store it is. Importing a driver
     must not import the store's client library: the driver's methods do that.
@@ -40,14 +38,11 @@ class Driver(ABC):
         """Return whether a ``client=`` is meant for this store, by its scheme or type. It may still be unusable."""
 
     def check_exists(self, client: object) -> None:  # noqa: B027 - most stores have nothing to check
-        """
-        Raise `ConfigError` if connecting would create an empty store. Commands that only read call this.
-        """
+        """Raise `ConfigError` if connecting would create an empty store. Commands that only read call this."""
 
     def wrong_store_warning(self, client: object) -> str:
         """
-        Return a warning if the client may point to the wrong store, else "". For commands that have found
-        nothing.
+        Return a warning if the client may point to the wrong store, else "". For commands that have found nothing.
         """
         return ""
 

@@ -37,12 +37,10 @@ from typing import Any
 from zkcoord._lock.identity import Owner, new_owner_key
 from zkcoord._runtime.private_names import missing_error
 
-#: For each runner's key, the generators whose locks it may re-enter now, the innermost last. It is usually
-#: empty.
+#: For each runner's key, the generators whose locks it may re-enter now, the innermost last. It is usually empty.
 generators_by_runner: dict[str, list[GeneratorOwner]] = {}
 
-#: The plain generators whose last value was received in this context, the newest first. Some may have resumed
-#: since.
+#: The plain generators whose last value was received in this context, the newest first. Some may have resumed since.
 consumed: ContextVar[tuple[GeneratorOwner, ...]] = ContextVar("zkcoord_consumed", default=())
 
 
@@ -131,8 +129,7 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
     Args:
         runner: the calling thread or task.
         holds: returns whether the owner with a given key has the lock.
-        refuses: returns whether the caller may not re-enter that owner's lock, since another task has
-            acquired it.
+        refuses: returns whether the caller may not re-enter that owner's lock, since another task has acquired it.
     """
     generators = generators_of(runner)
     if not generators:

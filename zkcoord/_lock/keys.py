@@ -9,12 +9,10 @@ from zkcoord.errors import ConfigError
 
 def path_maker(key: object, signature: inspect.Signature, name: str) -> Callable[..., str]:
     """
-    Return a function that accepts the arguments of a call of the decorated function, and returns the path for
-    it.
+    Return a function that accepts the arguments of a call of the decorated function, and returns the path for it.
 
     Args:
-        key: a template whose fields name parameters, such as "/orders/{order_id}". A function is returned as
-            it is.
+        key: a template whose fields name parameters, such as "/orders/{order_id}". A function is returned as it is.
         signature: the signature of the decorated function.
         name: the name of that function, for messages.
 

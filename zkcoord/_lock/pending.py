@@ -12,8 +12,7 @@ from zkcoord._lock.acquire import BaseAcquire
 class Pending(set[BaseAcquire]):
     """The acquires of one lock object that are in progress."""
 
-    # Each `cancel` stores a new object here. An acquire compares it with the one at its start to detect a
-    # cancellation.
+    # Each `cancel` stores a new object here. An acquire compares it with the one at its start to detect a cancellation.
     last_cancel: object = None
 
 

@@ -5,10 +5,9 @@ A *reservation* is held by names instead of processes, and so outlives a process
 on it, and a *pause* keeps new places from being granted. Each is stored as a *record*, a small value at a
 path, which can have a lifetime.
 
-``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing
-tokens. The places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``. No record's name is
-used twice: a new znode starts at version 0 again, so a late delete could hit it. `zkcoord.quote` never
-returns these names.
+``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing tokens. The
+places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``. No record's name is used twice: a new znode
+starts at version 0 again, so a late delete could hit it. `zkcoord.quote` never returns these names.
 
 A call that must wait holds its *name lock*, ``PATH/%names/HASH``, so that only one call of each name waits
 for the queue lock. A name lock has no records, and no count depends on it.
@@ -28,8 +27,7 @@ PLACE_PREFIX = "/%place-"
 PAUSE_PREFIX = "/%pause-"
 NAME_LOCKS_SEGMENT = "%names"
 
-#: How each record begins. The number is its lifetime in ms from its last write; 0 = forever. Lua reads this,
-#: too.
+#: How each record begins. The number is its lifetime in ms from its last write; 0 = forever. Lua reads this, too.
 LIFETIME_PATTERN = '{"v":1,"recipe":"reservation","ttl_ms":([0-9]+)'
 _LIFETIME_REGEX = re.compile(LIFETIME_PATTERN.encode())
 
@@ -57,8 +55,7 @@ class FirstPlace(NamedTuple):
     """
     A reservation's first place, which is written in one request.
 
-    The record's data is `head`, a new token that the server inserts, and `tail`. `version` is the record's
-    version.
+    The record's data is `head`, a new token that the server inserts, and `tail`. `version` is the record's version.
     """
 
     head: bytes

@@ -1,15 +1,13 @@
 """
 Finds the ``with`` block that an exit belongs to, if one lock object is in several blocks at once.
 
-Each block has its own grant, which the exit must release. But Python does not tell ``__exit__`` which
-``__enter__`` it belongs to. So each ``__enter__`` records a `WithBlock`, and `find_exiting_block` takes the
-first of these:
+Each block has its own grant, which the exit must release. But Python does not tell ``__exit__`` which ``__enter__`` it
+belongs to. So each ``__enter__`` records a `WithBlock`, and `find_exiting_block` takes the first of these:
 
 1. The only open block.
 2. The block that the exiting frame itself has entered, as in a ``with`` statement.
-3. The block that was entered through the same *carriers*. These are the exit stacks, wrapping context
-   managers and generators on the call stack. They can carry a block to another thread or task, and end blocks
-   in any order.
+3. The block that was entered through the same *carriers*. These are the exit stacks, wrapping context managers and
+   generators on the call stack. They can carry a block to another thread or task, and end blocks in any order.
 4. The newest block of the same *runner*, which is the thread or task.
 
 Rule 4 is a guess. It applies to a stack from ``pop_all()``, a wrapper with ``__slots__`` and an exit inside
@@ -58,8 +56,7 @@ class WithBlock:
         leaving: under the key "by", the first thread or task that has begun to leave the block. It is a dict
             because `setdefault` is atomic.
         call_site: the frame that has entered the block; None if C code has.
-        instruction: the offset at which that frame was; None if it is known not to be at a ``with``
-            statement.
+        instruction: the offset at which that frame was; None if it is known not to be at a ``with`` statement.
         carriers: the carriers on the stack when the block was entered, the innermost first. Not recorded for
             an ordinary ``with`` statement of a thread.
         within: the task or greenlet within the thread, for a block that a thread has entered in another way.

@@ -60,18 +60,14 @@ def check_asyncio(task: asyncio.Task[object], handled_in: Callable[[object], Ite
 
 @cache
 def check_anyio() -> None:
-    """
-    Start a task, once, that warns if anyio's cancellations lack the expected message. anyio must be loaded.
-    """
+    """Start a task, once, that warns if anyio's cancellations lack the expected message. anyio must be loaded."""
     check = asyncio.create_task(_cancel_with_anyio(), name="zkcoord-check-anyio")
     _check_tasks.add(check)
     check.add_done_callback(_check_tasks.discard)
 
 
 async def _cancel_with_anyio() -> None:
-    """
-    Let anyio cancel this task's wait, and warn if the cancellation's message lacks `ANYIO_CANCEL_MESSAGE`.
-    """
+    """Let anyio cancel this task's wait, and warn if the cancellation's message lacks `ANYIO_CANCEL_MESSAGE`."""
     with sys.modules["anyio"].CancelScope() as scope:
         scope.cancel()
         try:

@@ -29,8 +29,7 @@ _MAX_RECORDS = 10_000
 
 class CallbackExecutor:
     """
-    An executor that starts a new thread if all others are busy, up to `max_threads`, which may change.
-    Thread-safe.
+    An executor that starts a new thread if all others are busy, up to `max_threads`, which may change. Thread-safe.
     """
 
     def __init__(self, name: str, max_threads: int = 100) -> None:
@@ -60,8 +59,7 @@ class CallbackExecutor:
 
     def start_thread_if_needed(self) -> bool:
         """
-        Start a thread if callbacks wait for one, and the limit allows it. Return whether the executor has a
-        thread.
+        Start a thread if callbacks wait for one, and the limit allows it. Return whether the executor has a thread.
 
         Raises:
             RuntimeError: the system has no thread left.
@@ -133,10 +131,7 @@ class CallbackExecutor:
 
 
 class RecordWriter(CallbackExecutor):
-    """
-    Writes log records in order on one thread, for callers that must not wait. It lasts as long as the
-    process.
-    """
+    """Writes log records in order on one thread, for callers that must not wait. It lasts as long as the process."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name, 1)
@@ -166,9 +161,7 @@ def log_later(log: EventLog, event: str, level: int = logging.WARNING, **fields:
 
 
 def write_later(write: Callable[[], object]) -> None:
-    """
-    Run `write` on the logging thread: a thread that keeps locks alive must not wait for a logging handler.
-    """
+    """Run `write` on the logging thread: a thread that keeps locks alive must not wait for a logging handler."""
     _records.write(write)
 
 

@@ -5,16 +5,13 @@ A *block* is the code to be ended: a lock's ``with`` block, the function of a le
 Its *cleanup* is the ``finally``, ``except`` or ``__aexit__`` that runs after the cancellation. A block
 *swallows* a cancellation if it catches the `CancelledError` and continues.
 
-1. The block is cancelled once. If it is already cleaning up after another cancellation or after a
-   `GrantLostError`, the new cancellation waits until that cleanup is done, since it would cut the cleanup
-   short.
+1. The block is cancelled once. If it is already cleaning up after another cancellation or after a `GrantLostError`, the
+   new cancellation waits until that cleanup is done, since it would cut the cleanup short.
 2. The block then has `CLEANUP_S` to end, or longer if the caller of ``stop`` allows that.
 3. After that, it is *overdue*, and is cancelled again and again, with one warning. Libraries can swallow a
-   cancellation. A `TaskGroup` passes on only its first cancellation, so its tasks get the later ones
-   directly.
-4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those
-   of its tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their
-   cancellation.
+   cancellation. A `TaskGroup` passes on only its first cancellation, so its tasks get the later ones directly.
+4. A block that still holds its lock, and was given no timeout, has no limit for its cleanup. Then only those of its
+   tasks are cancelled again that have left the ``finally``, ``except`` or ``__aexit__`` of their cancellation.
 
 Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wait`. Only a timeout ends such
 a task. Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
@@ -70,8 +67,7 @@ class CancellableBlock:
     too. So a cancellation from outside is never swallowed, even at the same moment.
     """
 
-    # Most blocks are never ended early. With these defaults on the class, they add no cost to an uncontended
-    # lock.
+    # Most blocks are never ended early. With these defaults on the class, they add no cost to an uncontended lock.
     _is_open = True
     # The messages of the cancellations that count as this block's. There are none until `end` is called.
     _messages: tuple[object, ...] = ()
@@ -91,9 +87,8 @@ class CancellableBlock:
 
         Args:
             message: the message of the cancellation. It also names the cause in the warning of rule 3.
-            spared_until: no second cancellation comes before this time of `clock.now`. Of several calls, the
-                earliest time counts. None selects rule 4: the cleanup may take any time, but other code is
-                cancelled again.
+            spared_until: no second cancellation comes before this time of `clock.now`. Of several calls, the earliest
+                time counts. None selects rule 4: the cleanup may take any time, but other code is cancelled again.
         """
         if not self._is_open:
             return
@@ -137,8 +132,7 @@ class CancellableBlock:
         requests, self._own_cancellations = self._own_cancellations, 0
         if not requests:
             return False
-        # Another task may be leaving the block. A `CancelledError` is then that task's, and was not made
-        # here.
+        # Another task may be leaving the block. A `CancelledError` is then that task's, and was not made here.
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
         if is_cancelled and (outer := self._waiting_outer()) is not None:
             outer._adopt_cancellations(self, requests)
@@ -161,9 +155,7 @@ class CancellableBlock:
         return True
 
     def _cancel_if_due(self) -> None:
-        """
-        Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method.
-        """
+        """Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method."""
         if self._timer is not None:
             self._timer.cancel()
         if not self._is_open or self._task.done():
@@ -222,9 +214,7 @@ class CancellableBlock:
         log_later(log, "block.overdue", task=self._task.get_name(), cause=self._messages[0], hint=hint)
 
     def _is_cleaning_up(self) -> bool:
-        """
-        Return whether the task is still handling an earlier cancellation or a `GrantLostError` (rule 1).
-        """
+        """Return whether the task is still handling an earlier cancellation or a `GrantLostError` (rule 1)."""
         handled = list(_handled_by(self._task))
         if any(isinstance(error, GrantLostError) and self._is_own_loss(error) for error in handled):
             return True
@@ -236,10 +226,7 @@ class CancellableBlock:
         )
 
     def _waiting_outer(self) -> CancellableBlock | None:
-        """
-        Return a surrounding block that has to end, too, and has postponed its cancellation because of this
-        block.
-        """
+        """Return a surrounding block that has to end, too, and has postponed its cancellation because of this block."""
         waiting = (
             block for block in _ending_blocks[self._task] if block._is_open and not block._own_cancellations
         )
@@ -259,10 +246,7 @@ class CancellableBlock:
 
 
 class _WholeTask(CancellableBlock):
-    """
-    A block that spans a whole task that zkcoord has started. It needs no `close`: it stops when the task is
-    done.
-    """
+    """A block that spans a whole task that zkcoord has started. It needs no `close`: it stops when the task is done."""
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         super().__init__(task)
@@ -278,8 +262,7 @@ def end_task(task: asyncio.Task[Any], message: str) -> None:
 
 class TaskResultFuture(asyncio.Future[Any]):
     """
-    A future for the result of a worker task. If it is cancelled, it still completes only when the worker is
-    done.
+    A future for the result of a worker task. If it is cancelled, it still completes only when the worker is done.
 
     The first cancellation is passed on to the worker by the rules at the top of this module, and later ones
     directly. anyio, however, repeats each cancellation in every iteration of the loop, and cannot see a
@@ -340,10 +323,7 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[object]:
 
 
 def _handled_in(coroutine: object) -> list[object]:
-    """
-    Return the last object that a suspended coroutine refers to, in a list: its handled exception, if it has
-    one.
-    """
+    """Return the last object that a suspended coroutine refers to, in a list: its handled exception, if it has one."""
     return gc.get_referents(coroutine)[-1:]
 
 
@@ -362,10 +342,7 @@ def _tasks_that_swallowed(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]
 
 
 def _is_reason_to_clean_up(error: object) -> bool:
-    """
-    Return whether `error` is a cancellation or a `GrantLostError`, or was raised while one of these was
-    handled.
-    """
+    """Return whether `error` is a cancellation or a `GrantLostError`, or was raised while one of these was handled."""
     while isinstance(error, BaseException):
         if isinstance(error, asyncio.CancelledError | GrantLostError):
             return True
@@ -394,10 +371,7 @@ def _is_leaving_group(task: asyncio.Task[Any]) -> bool:
 
 
 def _own_groups(task: asyncio.Task[Any]) -> Iterator[Collection[asyncio.Task[Any]]]:
-    """
-    Yield the unfinished tasks of each `TaskGroup` in whose ``__aexit__`` `task` waits, one collection a
-    group.
-    """
+    """Yield the unfinished tasks of each `TaskGroup` in whose ``__aexit__`` `task` waits, one collection a group."""
     for coroutine in _await_chain(task):
         frame = getattr(coroutine, "cr_frame", None)
         if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
@@ -410,10 +384,7 @@ def _awaited_by(task: asyncio.Task[Any]) -> object:
 
 
 def _tasks_behind(future: object) -> Iterator[asyncio.Task[Any]]:
-    """
-    Yield the tasks that a future stands for: itself, the worker of a `TaskResultFuture`, or those of
-    ``gather``.
-    """
+    """Yield the tasks that a future stands for: itself, the worker of a `TaskResultFuture`, or those of ``gather``."""
     if isinstance(future, asyncio.Task):
         yield future
     elif isinstance(future, TaskResultFuture):

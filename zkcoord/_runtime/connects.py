@@ -17,8 +17,7 @@ from zkcoord._runtime import clock
 #: Longest wait of the exit, in seconds.
 _EXIT_WAIT_S = 0.9
 
-#: A connect that is this many seconds old is waiting for the network, even on a busy machine. The exit
-#: ignores it.
+#: A connect that is this many seconds old is waiting for the network, even on a busy machine. The exit ignores it.
 _MAX_CONNECT_AGE_S = 2.5
 
 #: Seconds after the exit's wait in which no connect begins; by then, Python has stopped its threads. Connects
@@ -37,10 +36,7 @@ _paused_until: float | None = None
 
 @contextmanager
 def in_progress() -> Iterator[None]:
-    """
-    Make the exit wait for the connect in the ``with`` block. During the exit's pause, wait first. Can be
-    nested.
-    """
+    """Make the exit wait for the connect in the ``with`` block. During the exit's pause, wait first. Can be nested."""
     thread = threading.get_ident()
     if thread in _connect_starts:
         yield
@@ -63,10 +59,7 @@ def _is_paused() -> bool:
 
 
 def finish() -> None:
-    """
-    Wait for the connects in progress, and pause new connects. This is the last thing that zkcoord does at
-    exit.
-    """
+    """Wait for the connects in progress, and pause new connects. This is the last thing that zkcoord does at exit."""
     global _paused_until
     deadline = clock.now() + _EXIT_WAIT_S
     _paused_until = deadline + _PAUSE_S

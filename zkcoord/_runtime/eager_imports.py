@@ -21,10 +21,7 @@ _programs_filter = sys.get_lazy_imports_filter()
 
 
 def _may_be_lazy(importer: str | None, name: str, names: tuple[str, ...] | None = None) -> bool:
-    """
-    Return whether the module `importer` may import `names` from the module `name` lazily. Python's filter
-    hook.
-    """
+    """Return whether the module `importer` may import `names` from the module `name` lazily. Python's filter hook."""
     if str(importer).partition(".")[0] in _EAGER and importer not in _INDEXES:
         return False
     return _programs_filter is None or _programs_filter(importer, name, names)

@@ -37,9 +37,7 @@ def after_fork_early() -> None:
 
 
 def _after_fork_unless_run_early() -> None:
-    """
-    Run all hooks, unless `after_fork_early` has run them in this child. Python calls this after each fork.
-    """
+    """Run all hooks, unless `after_fork_early` has run them in this child. Python calls this after each fork."""
     global _ran_early_in_pid
     early_in, _ran_early_in_pid = _ran_early_in_pid, 0
     if early_in != os.getpid():  # not `_ran_in_pid`: in a new namespace, a child can have its parent's pid

@@ -1,10 +1,9 @@
 """
 Adapts zkcoord to gevent, which may patch the standard library after zkcoord was imported.
 
-That happens under ``gunicorn -k gevent --preload``. zkcoord's modules then still have the names that they
-imported before: a wait for such a queue would stop all greenlets, and all greenlets would count as one
-thread, and so as one owner of a lock. `adopt_patches` updates these names. It changes no module but zkcoord's
-own.
+That happens under ``gunicorn -k gevent --preload``. zkcoord's modules then still have the names that they imported
+before: a wait for such a queue would stop all greenlets, and all greenlets would count as one thread, and so as one
+owner of a lock. `adopt_patches` updates these names. It changes no module but zkcoord's own.
 """
 
 import sys
@@ -15,8 +14,7 @@ from zkcoord.errors import ConfigError
 #: The patched names that zkcoord's modules may import with ``from``.
 PATCHED_NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
 
-#: Functions that `adopt_patches` calls. Each updates other things that a module has derived from the standard
-#: library.
+#: Functions that `adopt_patches` calls. Each updates other things that a module has derived from the standard library.
 hooks: list[Callable[[], None]] = []
 
 has_adopted_patches = False

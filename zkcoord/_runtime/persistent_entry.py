@@ -62,8 +62,7 @@ class PersistentEntry(ABC):
     def __init__(self, path: str) -> None:
         self.path: str = path
         self._data: bytes | None = None  # the data that it should have; None = it should not exist
-        #: Why the entry is no longer kept: "deleted", "replaced", or "closed" if its client was closed.
-        #: Otherwise None.
+        #: Why the entry is no longer kept: "deleted", "replaced", or "closed" if its client was closed. Otherwise None.
         self.ended: str | None = None
         self._pid = 0  # the process that keeps the entry; 0 before the first request
         self._task: asyncio.Task[None] | None = None
@@ -106,10 +105,7 @@ class PersistentEntry(ABC):
         return in_background(self._begin(data, is_change))
 
     async def _begin(self, data: bytes | None, is_change: bool) -> bool:
-        """
-        Replace the entry's task by one for the new request, and return its first result. Runs in the
-        background.
-        """
+        """Replace the entry's task by one for the new request, and return its first result. Runs in the background."""
         if is_change and self.data is None:
             return False
         self._data = data
@@ -120,17 +116,14 @@ class PersistentEntry(ABC):
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.ended = None
         self._refused = None
-        # Not the caller's context: that may have the caller's transaction, which the background task must not
-        # use.
+        # Not the caller's context: that may have the caller's transaction, which the background task must not use.
         self._task = asyncio.create_task(self._maintain(data, done), context=Context())
         # Without a result so far, the task was cancelled by a newer call, or there is nothing more to keep.
         self._task.add_done_callback(lambda _: set_result_once(done, False))
         return await done
 
     def _choose_client(self) -> None:  # noqa: B027
-        """
-        Do nothing. A subclass whose client can change overrides this, to choose the client for new data.
-        """
+        """Do nothing. A subclass whose client can change overrides this, to choose the client for new data."""
 
     @abstractmethod
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:

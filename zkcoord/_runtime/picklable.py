@@ -22,8 +22,7 @@ class Picklable:
 
         @wraps(original_init)
         def remember(self: Picklable, /, *arguments: Any, **keywords: Any) -> None:
-            # The most derived class's wrapper runs first. Its arguments count, not those of
-            # ``super().__init__``.
+            # The most derived class's wrapper runs first. Its arguments count, not those of ``super().__init__``.
             vars(self).setdefault("_remake", partial(type(self), *arguments, **keywords))
             original_init(self, *arguments, **keywords)
 

@@ -47,8 +47,7 @@ class ignoring_errors:
 
 def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
-    If the caller is one of zkcoord's own greenlets, throw a signal handler's exception into the main
-    greenlet.
+    If the caller is one of zkcoord's own greenlets, throw a signal handler's exception into the main greenlet.
 
     This is the part of `reraise_if_from_handler` for zkcoord's own threads: it never raises `error`. In a
     forked child, it suspends a greenlet of the parent for good.
@@ -59,8 +58,7 @@ def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
     greenlets.stop_if_inherited()
     while error is not None and greenlets.is_own_greenlet():
-        # Each exception is classified once, where it is first seen: `sys.exit` in a callback must not end the
-        # program.
+        # Each exception is classified once, where it is first seen: `sys.exit` in a callback must not end the program.
         if "zkcoord_is_handed_over" not in vars(error):
             is_exit = isinstance(error, SystemExit) and not greenlets.is_in_user_code()
             is_signal = is_exit or isinstance(error, KeyboardInterrupt) or is_from_handler(error)
@@ -89,8 +87,7 @@ def is_from_handler(error: BaseException) -> bool:
     """
     Return whether `error` was raised in a signal handler, as its traceback shows.
 
-    The handler must still be installed. Only a `SystemExit` is also recognized by the arguments of a
-    handler's call.
+    The handler must still be installed. Only a `SystemExit` is also recognized by the arguments of a handler's call.
     """
     handler_codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
@@ -114,12 +111,10 @@ def is_interruption(error: BaseException) -> bool:
 
 def must_not_wait(*, is_awaited: bool = False) -> bool:
     """
-    Return whether the caller is gevent's hub, or a signal handler that has interrupted one of zkcoord's
-    greenlets.
+    Return whether the caller is gevent's hub, or a signal handler that has interrupted one of zkcoord's greenlets.
 
-    A wait for running work might never end there: the work needs the hub, which is gevent's event loop, and
-    may need the interrupted greenlet. A handler that has interrupted the user's code does wait, since it may
-    exit next.
+    A wait for running work might never end there: the work needs the hub, which is gevent's event loop, and may need
+    the interrupted greenlet. A handler that has interrupted the user's code does wait, since it may exit next.
 
     Args:
         is_awaited: True if the program waits for the work even after an exit. A handler then waits only in

@@ -14,8 +14,7 @@ from typing import Any, get_type_hints
 
 from zkcoord._runtime import signals
 
-#: Returns a function's signature, and evaluates its annotations. Use it only for a signature that frameworks
-#: will read.
+#: Returns a function's signature, and evaluates its annotations. Use it only for a signature that frameworks will read.
 annotated_signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 

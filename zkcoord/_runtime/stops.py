@@ -1,6 +1,4 @@
-"""
-Turns the ``timeout`` of an election's or partitioner's ``stop`` into a time limit for its function's cleanup.
-"""
+"""Turns the ``timeout`` of an election's or partitioner's ``stop`` into a time limit for its function's cleanup."""
 
 import math
 from datetime import timedelta

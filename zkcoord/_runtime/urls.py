@@ -49,8 +49,7 @@ def store_of(text: str) -> Literal["redis", "sql"] | None:
 
 def clean(text: str) -> str:
     """
-    Return a URL with its scheme as redis-py or SQLAlchemy spells it, and without quotes or a comment around
-    it.
+    Return a URL with its scheme as redis-py or SQLAlchemy spells it, and without quotes or a comment around it.
 
     A text that is no URL is returned unchanged.
 

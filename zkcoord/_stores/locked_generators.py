@@ -58,8 +58,7 @@ def wrap_generator(
     Args:
         function: the user's generator function.
         lock_of: returns a new lock for the positional and the keyword arguments of a call.
-        busy: is called with the error if the lock is busy, and the generator then yields nothing. None raises
-            it.
+        busy: is called with the error if the lock is busy, and the generator then yields nothing. None raises it.
         grant: the name of the parameter that receives the grant; None if there is none.
     """
 
@@ -90,8 +89,7 @@ def wrap_generator(
             owner.join(current_task_owner())
             async with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
-                # A grant's cancel scope cancels its task when the lock is lost. With ``on_lost="signal"`` it
-                # has none.
+                # A grant's cancel scope cancels its task when the lock is lost. With ``on_lost="signal"`` it has none.
                 cancels_on_loss = bool(getattr(held_grant, "_scopes", None))
                 async with aclosing(start(arguments, keywords, held_grant)) as generator:
                     next_step = generator.__anext__

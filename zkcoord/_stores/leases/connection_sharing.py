@@ -1,16 +1,13 @@
 """
-`ConnectionSharing`: while a server refuses further connections, a pool's operations take turns on the open
-ones.
+`ConnectionSharing`: while a server refuses further connections, a pool's operations take turns on the open ones.
 
-An *operation* is a function that needs a connection to Redis or a database: a caller's request, or the
-renewal of a lock. Sharing begins with any connect that fails while another connection is open, since a full
-server cannot be recognized by its error: libpq has no code for it, and Redis with TLS only closes the socket.
-So the open connections may also be dead, as in a failover. Operations therefore connect again soon if no
-connection is returned to the pool.
+An *operation* is a function that needs a connection to Redis or a database: a caller's request, or the renewal of a
+lock. Sharing begins with any connect that fails while another connection is open, since a full server cannot be
+recognized by its error: libpq has no code for it, and Redis with TLS only closes the socket. So the open connections
+may also be dead, as in a failover. Operations therefore connect again soon if no connection is returned to the pool.
 
-While connections are shared, renewals go first, and the waiters of locks poll instead of listening. Each
-operation that waits for a locked row delays all others on its connection, including renewals, by up to a
-second.
+While connections are shared, renewals go first, and the waiters of locks poll instead of listening. Each operation that
+waits for a locked row delays all others on its connection, including renewals, by up to a second.
 """
 
 from contextlib import suppress
@@ -50,8 +47,7 @@ class PendingCheckout(Protocol):
 
 class ConnectionWaiter:
     """
-    An operation's wait for a connection. `allowed_s` is the time that the operation had left when it began to
-    wait.
+    An operation's wait for a connection. `allowed_s` is the time that the operation had left when it began to wait.
     """
 
     def __init__(self, checkout: PendingCheckout) -> None:
@@ -61,10 +57,7 @@ class ConnectionWaiter:
         self.alarm: SimpleQueue[None] = SimpleQueue()
 
     def restart_timeout(self, answered_at: float) -> None:
-        """
-        Restart the operation's timeout at the reply to another operation, since only the server's silence
-        counts.
-        """
+        """Restart the operation's timeout at the reply to another operation, since only the server's silence counts."""
         if answered_at > self.since:
             self.checkout.progressed_at = answered_at
             self.checkout.deadline = answered_at + self.allowed_s
@@ -96,8 +89,7 @@ class ConnectionSharing:
 
     def begin(self, refusal: str) -> None:
         """
-        Begin or extend sharing, since a connect has failed while a connection was open. `refusal` describes
-        the error.
+        Begin or extend sharing, since a connect has failed while a connection was open. `refusal` describes the error.
         """
         self._tried_at = clock.now()
         self._connect_error_text = refusal
@@ -111,16 +103,12 @@ class ConnectionSharing:
         self.active_until = -inf
 
     def join(self, waiter: ConnectionWaiter) -> None:
-        """
-        Add a waiter. If it joins again after a refused connect, it loses neither its position nor its time.
-        """
+        """Add a waiter. If it joins again after a refused connect, it loses neither its position nor its time."""
         self.waiters[waiter] = None
         waiter.restart_timeout(self._freed_at)
 
     def is_next(self, waiter: ConnectionWaiter) -> bool:
-        """
-        Return whether a waiter may use a free connection. Renewals go first, and then the oldest waiter.
-        """
+        """Return whether a waiter may use a free connection. Renewals go first, and then the oldest waiter."""
         return waiter is min(
             list(self.waiters),
             key=lambda other: (other.checkout.worker_group is not WorkerGroup.RENEWALS, other.since),
@@ -128,8 +116,7 @@ class ConnectionSharing:
 
     def claim_connect(self, waiter: ConnectionWaiter, now: float) -> bool:
         """
-        Return whether a waiter should try another connect. If so, record the attempt, so that the others keep
-        waiting.
+        Return whether a waiter should try another connect. If so, record the attempt, so that the others keep waiting.
         """
         delay_s = min(max(waiter.allowed_s / 4, _MIN_CONNECT_DELAY_S), self._max_connect_delay_s)
         may_hang = now >= max(self._tried_at, self._freed_at) + delay_s
@@ -149,10 +136,7 @@ class ConnectionSharing:
             waiter.alarm.put(None)
 
     def add_connect_failure(self, error: Exception) -> Exception:
-        """
-        Return the error of a late request. If it is a timeout during sharing, add the text of the failed
-        connect.
-        """
+        """Return the error of a late request. If it is a timeout during sharing, add the text of the failed connect."""
         if type(error) is TimeoutError and clock.now() < self.active_until:
             return TimeoutError(f"{error}; a connect failed: {self._connect_error_text}")
         return error

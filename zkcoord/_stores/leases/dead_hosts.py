@@ -17,8 +17,7 @@ from zkcoord import _platform
 #: one second.
 DEAD_HOST_TIMEOUT_S = 2
 
-#: Reads three fields of Linux's ``tcp_info``: ``tcpi_retransmits``, ``tcpi_last_data_recv`` and
-#: ``tcpi_last_ack_recv``.
+#: Reads three fields of Linux's ``tcp_info``: ``tcpi_retransmits``, ``tcpi_last_data_recv`` and ``tcpi_last_ack_recv``.
 _TCP_INFO = struct.Struct("=2xB49xII")
 
 
@@ -36,8 +35,7 @@ def has_tcp_user_timeout() -> bool:
 
 def is_unacknowledged(descriptor: int) -> bool:
     """
-    Return whether the kernel repeats a packet of this socket, and has received nothing for
-    `DEAD_HOST_TIMEOUT_S`.
+    Return whether the kernel repeats a packet of this socket, and has received nothing for `DEAD_HOST_TIMEOUT_S`.
 
     Only for Linux.
     """

@@ -1,6 +1,5 @@
 """
-Distinguishes a Redis or SQL server that refuses this client from one that is down, and makes the errors for
-both.
+Distinguishes a Redis or SQL server that refuses this client from one that is down, and makes the errors for both.
 
 Only a server that is down, an *outage*, is worth waiting for. A *refusal* means that a setting or a
 permission is wrong, and becomes a `ConfigError`. Each store classifies its driver's errors as an `ErrorKind`.
@@ -127,8 +126,7 @@ def copy_for_raising(error: Exception) -> Exception:
     """
     Return a copy of a `ConfigError` to raise in its place; any other error is returned as it is.
 
-    The original is in variables of the callers, so its traceback would close a reference cycle if it were
-    raised.
+    The original is in variables of the callers, so its traceback would close a reference cycle if it were raised.
     """
     if type(error) is not ConfigError:
         return error
@@ -152,9 +150,8 @@ class UnknownErrorCounter:
     """
     Counts `ErrorKind.UNKNOWN` errors until the first success.
 
-    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a
-    running server gives the same error again and again, the settings are the likely cause. After a success
-    they are not.
+    No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a running server
+    gives the same error again and again, the settings are the likely cause. After a success they are not.
 
     Attributes:
         has_succeeded: set by the counter's user at the first success.

@@ -1,11 +1,9 @@
 """
-Turns a Redis or SQL store's listing of a lock into `Member` objects for operators, and breaks a holder for
-them.
+Turns a Redis or SQL store's listing of a lock into `Member` objects for operators, and breaks a holder for them.
 
-A *member* is a holder or waiter. A plain lock has one holder. A semaphore or read/write lock is stored like a
-plain lock with the owner `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's
-*lease* expires unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says
-when it began to wait, in µs.
+A *member* is a holder or waiter. A plain lock has one holder. A semaphore or read/write lock is stored like a plain
+lock with the owner `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's *lease* expires
+unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says when it began to wait, in µs.
 """
 
 from collections.abc import Iterable, Sequence
@@ -39,10 +37,7 @@ def queue_and_limit_of(name: str, listing: LockListing) -> tuple[list[QueueEntry
 
 
 def break_holder(connection: object, renewer: Renewer, records: RecordBackend, holder: Member) -> bool:
-    """
-    Mark a holder of any kind of lock as broken, so that its next renewal fails. Return False if it holds no
-    more.
-    """
+    """Mark a holder of any kind of lock as broken, so that its next renewal fails. Return False if it holds no more."""
     at_ms = clock.wall_ns() // 1_000_000
     if holder.kind == "exclusive":
         return records.break_hold(connection, holder.path, holder.token, broken_owner(at_ms))
@@ -84,8 +79,7 @@ def _lease_state(entry: QueueEntry) -> LeaseClient:
 
 def _member(path: str, index: int, entry: QueueEntry) -> Member:
     """
-    Return the `Member` for the entry at `index` of a lock's queue: a holder, a waiter, or a holder that was
-    broken.
+    Return the `Member` for the entry at `index` of a lock's queue: a holder, a waiter, or a holder that was broken.
     """
     member = sole_holder(path, entry.token, entry.data)
     if entry.sequence or entry.kind != "exclusive":

@@ -1,14 +1,12 @@
 """
 `ParticipantBackend`: the operations that semaphores and read/write locks need from a Redis or SQL store.
 
-The holders and waiters of such a lock are its *participants*. The *participant list* is one text with an
-entry for each of them; `leases.shared.participants` has its format. An entry begins with its *owner*, the
-participant's id, and a space, and ends with ";". A participant's *description* says which process it belongs
-to, and is stored separately.
+The holders and waiters of such a lock are its *participants*. The *participant list* is one text with an entry for each
+of them; `leases.shared.participants` has its format. An entry begins with its *owner*, the participant's id, and a
+space, and ends with ";". A participant's *description* says which process it belongs to, and is stored separately.
 
-The list is kept where a plain lock has its holder's data, with the owner `SHARED_OWNER`. So the two kinds
-exclude each other on a path, also if the plain lock belongs to a release of zkcoord that knows no participant
-lists.
+The list is kept where a plain lock has its holder's data, with the owner `SHARED_OWNER`. So the two kinds exclude each
+other on a path, also if the plain lock belongs to a release of zkcoord that knows no participant lists.
 
 A store only appends to that text and replaces parts of it. It knows nothing about who may hold the lock.
 """
@@ -59,8 +57,7 @@ class ParticipantEdit(NamedTuple):
 
 class CapacityCondition(NamedTuple):
     """
-    A condition for a join: each occurrence of a string in the participant list has a cost, and the sum has a
-    maximum.
+    A condition for a join: each occurrence of a string in the participant list has a cost, and the sum has a maximum.
     """
 
     costs: Mapping[str, int]
@@ -96,8 +93,7 @@ class ParticipantBackend(Protocol):
         condition: CapacityCondition = ANY_CAPACITY,
     ) -> ParticipantsSnapshot:
         """
-        Append ``entry.new`` to the list if that contains `match`, meets `condition`, and lacks
-        ``entry.owner``.
+        Append ``entry.new`` to the list if that contains `match`, meets `condition`, and lacks ``entry.owner``.
 
         If the path is free, begin a list with the text `header`, unless that is empty.
         """
@@ -133,7 +129,4 @@ class ParticipantBackend(Protocol):
         """Return the descriptions of participants by owner. A missing description is left out, or is empty."""
 
     def notify(self, connection: Any, name: str, tokens: Mapping[str, int]) -> None:
-        """
-        Notify waiters, if the store can: their `Notifier.listen` yields each owner in `tokens` with its
-        token.
-        """
+        """Notify waiters, if the store can: their `Notifier.listen` yields each owner in `tokens` with its token."""

@@ -12,9 +12,8 @@ from zkcoord.errors import ConfigError
 _IN_URL = re.compile(r"://[^:/]*:(.*)@", re.DOTALL)
 _IN_OPTION = re.compile(r"(?i)(?:password|passwd|pwd) ?= ?('[^']*'|[^&\s]+)")
 
-#: Matches a password that is not known here, such as one that the user's function reads, or a part of a
-#: password. It is recognized by the text before it in a driver's or server's message, which each alternative
-#: captures.
+#: Matches a password that is not known here, such as one that the user's function reads, or a part of a password. It is
+#: recognized by the text before it in a driver's or server's message, which each alternative captures.
 _QUOTED = re.compile(
     r"(://[^:/\s]*:)\S*(?=@)|(password=)\S+|(host(?: name)? ['\"])\S*(?=@)"
     r"|(with args beginning with: |percent-encoded (?:token|value): |unexpected spaces found in ).*"

@@ -1,6 +1,5 @@
 """
-How long a waiter for a lock on Redis or SQL pauses between two requests, and how long its entry in the queue
-lasts.
+How long a waiter for a lock on Redis or SQL pauses between two requests, and how long its entry in the queue lasts.
 
 A waiter *polls*: it repeats its request, which also extends its *entry* in the store's queue. After each
 `BusyReply`, a `LeaseAcquire` computes its `WaitMode`, and then its `WaiterEntry`, its `QueuePosition` and its
@@ -23,8 +22,7 @@ _SHARE_OF_WAIT = 1 / 20
 #: `may_poll_slowly`. Shorter than `HEAD_WAITER_GRACE_S`, in case a notification is lost.
 _LONGEST_PAUSE_S = 0.5
 
-#: To limit the store's load, a pause lasts at least this many seconds for each waiter of the same kind in
-#: this process.
+#: To limit the store's load, a pause lasts at least this many seconds for each waiter of the same kind in this process.
 _PAUSE_PER_WAITER_S = 0.005
 
 #: A waiter near the head of the queue must not miss a free lock. So it counts at most this many waiters of
@@ -34,8 +32,7 @@ _MAX_COUNTED_PER_WAITER_AHEAD = 10
 #: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
 _BACKUP_POLL_S = 0.1
 
-#: Shortest and longest pause of a waiter that saves connections, in seconds, and for how long its entry is
-#: kept.
+#: Shortest and longest pause of a waiter that saves connections, in seconds, and for how long its entry is kept.
 _MIN_DISCONNECTED_PAUSE_S = 0.2
 _MAX_DISCONNECTED_PAUSE_S = 3.0
 _DISCONNECTED_ENTRY_TTL_S = 3 * _MAX_DISCONNECTED_PAUSE_S
@@ -75,8 +72,7 @@ def wait_mode_after(reply: BusyReply, *, are_notified: bool, saves_connections: 
     """
     Return how to wait after a reply.
 
-    Only a waiter with an entry, which has a sequence number, is notified. Only a waiter behind others may
-    disconnect.
+    Only a waiter with an entry, which has a sequence number, is notified. Only a waiter behind others may disconnect.
     """
     if saves_connections and reply.sequence and reply.waiters_ahead and not reply.is_next:
         return WaitMode.DISCONNECTED
@@ -150,8 +146,7 @@ def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:
 
 def _count_similar_waiters(reply: BusyReply, mode: WaitMode, waiter_counts: WaiterCounts) -> int:
     """
-    Return how many waiters of this process lengthen this waiter's pause. First waiters count only other first
-    waiters.
+    Return how many waiters of this process lengthen this waiter's pause. First waiters count only other first waiters.
     """
     if reply.is_next:
         return waiter_counts.first

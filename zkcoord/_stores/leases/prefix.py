@@ -8,8 +8,7 @@ from urllib.parse import unquote
 from zkcoord._runtime.urls import clean
 from zkcoord.errors import ConfigError
 
-#: The name of the prefix's option in a URL. No URL from before prefixes existed has it, so an upgrade moves
-#: no lock.
+#: The name of the prefix's option in a URL. No URL from before prefixes existed has it, so an upgrade moves no lock.
 PREFIX_OPTION = "zkcoord_prefix"
 
 #: Matches each option of a URL whose name begins with "zkcoord", and captures its name and value.

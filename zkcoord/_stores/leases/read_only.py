@@ -1,10 +1,9 @@
 """
 `ReadOnlyReconnectPolicy`: decides whether to keep a connection on which the server has refused a write.
 
-Only a new connection shows whether the server's name has moved to a new primary. But a reconnect for each
-refusal would flood a database with logins during its maintenance. So once a new connection was refused too,
-requests keep their connections, and one of them reconnects now and then: the sooner, the less time it has
-left.
+Only a new connection shows whether the server's name has moved to a new primary. But a reconnect for each refusal would
+flood a database with logins during its maintenance. So once a new connection was refused too, requests keep their
+connections, and one of them reconnects now and then: the sooner, the less time it has left.
 
 The release of a lock reconnects at once, since its caller does not repeat it and may be about to exit.
 
@@ -28,15 +27,12 @@ _RECONNECT_INTERVAL_SHARE = {
     WorkerGroup.RETRIES: 1 / 8,
 }
 
-#: After this many releases have reconnected in vain within a second, further releases are treated like other
-#: requests.
+#: After this many releases have reconnected in vain within a second, further releases are treated like other requests.
 _MAX_RELEASE_RECONNECTS = 3
 
 
 class ReadOnlyReconnectPolicy:
-    """
-    Remembers one pool's recent refusals and reconnects. It needs no lock: a race only costs one more login.
-    """
+    """Remembers one pool's recent refusals and reconnects. It needs no lock: a race only costs one more login."""
 
     def __init__(self) -> None:
         self._confirmed_at = -inf  # when a new connection was last refused
@@ -50,8 +46,7 @@ class ReadOnlyReconnectPolicy:
         self, worker_group: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
     ) -> bool:
         """
-        Record a refused write. Return False if the request, which expires at `ends_at`, should try a new
-        connection.
+        Record a refused write. Return False if the request, which expires at `ends_at`, should try a new connection.
 
         `is_new` says that the connection was opened for this request.
         """

@@ -70,16 +70,12 @@ class LeaseReservationStore(LeaseStore):
         )
 
     def add(self, grant: Grant, path: str, data: bytes, deadline: SharedDeadline) -> None:
-        """
-        Create a record, if the server finds that `grant` still holds the queue lock. Else raise
-        `GrantLostError`.
-        """
+        """Create a record, if the server finds that `grant` still holds the queue lock. Else raise `GrantLostError`."""
         self.write(grant, {path: data}, (), deadline.remaining())
 
     def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
-        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has
-        changed.
+        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has changed.
 
         Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
         have that.

@@ -69,16 +69,12 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         )
 
     async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
-        """
-        Create a record, if the server finds that `grant` still holds the queue lock. Else raise
-        `GrantLostError`.
-        """
+        """Create a record, if the server finds that `grant` still holds the queue lock. Else raise `GrantLostError`."""
         await self.write(grant, {path: data}, (), deadline.remaining())
 
     async def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
-        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has
-        changed.
+        Delete a record of any reservation, if it still has the version of `expected`. Return None if it has changed.
 
         Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
         have that.

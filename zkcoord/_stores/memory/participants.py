@@ -1,10 +1,9 @@
 """
 `MemoryParticipantBackend`: stores semaphores and read/write locks in a `MemoryStore`, for tests.
 
-The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The
-list is kept as the data of the lock's holder, whose owner is then `SHARED_OWNER`. The store only appends to
-that text and replaces parts of it; clients decide who holds the lock. Each member also has a description,
-apart from the list.
+The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The list is kept
+as the data of the lock's holder, whose owner is then `SHARED_OWNER`. The store only appends to that text and replaces
+parts of it; clients decide who holds the lock. Each member also has a description, apart from the list.
 
 In each method, `name` is the lock's path. A write keeps the list for at least `span_us`. In the new text, it
 replaces placeholders by a new token, and by the time at which `span_us` has passed.
@@ -152,8 +151,7 @@ def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
 
 def _prepare_edit(store: MemoryStore, name: str, edit: ParticipantEdit, span_us: int) -> str:
     """
-    Store or delete the member's description as an edit says. Return the edit's new text, with its
-    placeholders filled.
+    Store or delete the member's description as an edit says. Return the edit's new text, with its placeholders filled.
     """
     state = store.lock_state(name)
     if edit.data:

@@ -20,12 +20,10 @@ from zkcoord._stores.redis.settings import Address
 
 _SLOT_COUNT = 16384
 
-#: Matches a redirect. Depending on its version, redis-py has the kind in the class of the error, or in its
-#: text.
+#: Matches a redirect. Depending on its version, redis-py has the kind in the class of the error, or in its text.
 _REDIRECT = re.compile(r"(?i).*?(?P<kind>moved|ask)(Error:)? \d+ (?P<host>\S*):(?P<port>\d+)")
 
-#: The maximum number of nodes that one command is sent to. During a failover, two nodes may point at each
-#: other.
+#: The maximum number of nodes that one command is sent to. During a failover, two nodes may point at each other.
 _MAX_HOPS = 4
 
 #: Seconds for which other threads wait for the one thread that tries a suspect.
@@ -109,8 +107,7 @@ class ClusterConnection:
 
     Attributes:
         current: the connection of redis-py that was used last.
-        zkcoord_batch: the running batch, in which several operations share round trips; None if there is
-            none.
+        zkcoord_batch: the running batch, in which several operations share round trips; None if there is none.
         zkcoord_on_answer: an operation with several requests calls it after each reply, to get more time.
     """
 
@@ -175,8 +172,7 @@ class ClusterConnection:
 
     def group_by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """
-        Group keys by the node that had them last. Keys of unknown nodes form one group; those of suspects are
-        left out.
+        Group keys by the node that had them last. Keys of unknown nodes form one group; those of suspects are left out.
         """
         groups: dict[Address | None, list[str]] = {}
         for key in keys:

@@ -20,8 +20,7 @@ from zkcoord._stores.redis.settings import SENTINEL_TIMEOUT_S, Address, settings
 
 _TIMEOUTS = ("socket_timeout", "socket_connect_timeout")
 
-#: For each of the user's clients of a sentinel: the key of its settings, and the copy that was made with
-#: them.
+#: For each of the user's clients of a sentinel: the key of its settings, and the copy that was made with them.
 _copies: WeakKeyDictionary[Any, tuple[str, Any]] = WeakKeyDictionary()
 
 #: When each copy last named a master.
@@ -32,8 +31,7 @@ def with_own_sentinels(pool: Any) -> Any:
     """
     Return a Sentinel pool for threads that finds the same server as the user's `pool`, but through copies.
 
-    If a pool for threads involves a subclass or a mock, it is returned as it is, since it may find another
-    server.
+    If a pool for threads involves a subclass or a mock, it is returned as it is, since it may find another server.
     """
     import redis
 
@@ -128,8 +126,7 @@ def _copy_client(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
         "socket_connect_timeout": connect_timeout_s,
     }
     if not reply_timeout_s and "path" not in options and has_tcp_user_timeout():
-        # A slow sentinel's host acknowledges packets, and a dead one does not. This timeout also applies to a
-        # connect.
+        # A slow sentinel's host acknowledges packets, and a dead one does not. This timeout also applies to a connect.
         tcp_timeout_ms = int(1000 * max(DEAD_HOST_TIMEOUT_S, connect_timeout_s))
         keepalive_options = {
             socket.TCP_USER_TIMEOUT: tcp_timeout_ms,

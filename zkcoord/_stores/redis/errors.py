@@ -40,8 +40,7 @@ def classify(error: Exception) -> ErrorKind:
     """
     Return the kind of an error from a connect or a command, which decides whether it is retried.
 
-    An error reply that is not known is `ErrorKind.UNKNOWN`. Any other unknown error, as of the network, is an
-    outage.
+    An error reply that is not known is `ErrorKind.UNKNOWN`. Any other unknown error, as of the network, is an outage.
     """
     class_names = [kind.__name__ for kind in type(error).__mro__]
     text = describe_error(error)

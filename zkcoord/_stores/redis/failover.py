@@ -1,9 +1,8 @@
 """
 `MasterWatch`: notices that Sentinel has named another master while the old one still replies.
 
-After ``SENTINEL FAILOVER``, the old master accepts writes for ten seconds or more, until Sentinel makes it a
-replica. A client that stayed connected would renew its locks there, while others acquire them on the new
-master.
+After ``SENTINEL FAILOVER``, the old master accepts writes for ten seconds or more, until Sentinel makes it a replica. A
+client that stayed connected would renew its locks there, while others acquire them on the new master.
 
 So each renewal asks the sentinels first, and other requests start such a lookup now and then. A connection to
 another server than the master that they have named fails, and the connection pool repeats the operation on a

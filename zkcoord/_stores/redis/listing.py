@@ -6,8 +6,7 @@ A *record* is a versioned value that a job or election stores under a lock, as a
 of another kind. A key's *kind* is the word between ``zkcoord:`` and the lock's path, such as ``records:``.
 The lock's own key has none.
 
-Each script here takes the keys of any number of locks, and replies with a list that has an item for each
-lock.
+Each script here takes the keys of any number of locks, and replies with a list that has an item for each lock.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -37,8 +36,7 @@ return found
 # members' descriptions. A lock's reply has:
 #
 # 1. The server's clock in µs.
-# 2. The holder, and then each waiter that has not expired, as (id, data, token, sequence number, remaining
-#    ms).
+# 2. The holder, and then each waiter that has not expired, as (id, data, token, sequence number, remaining ms).
 # 3. For a semaphore or read/write lock, (id, description) of each holder and waiter.
 _READ_QUEUES = f"""
 local time = redis.call('time')
@@ -97,8 +95,7 @@ def read_reservations(
     connection: Any, queue_locks: Sequence[str], others: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, bytes], int, bool]:
     """
-    Return the raw records of reservations by path, the server's time in ms, and whether any key of `others`
-    exists.
+    Return the raw records of reservations by path, the server's time in ms, and whether any key of `others` exists.
 
     `queue_locks` has the paths of the reservations' queue locks. `others` has kinds of key by the path of a lock;
     such a key would show that a path has another use.
@@ -180,8 +177,7 @@ def _run_in_cluster(cluster: ClusterConnection, script: str, requests: Sequence[
     """
     Run a script for each request in a cluster, and return the replies in the order of the requests.
 
-    The keys of a script must be in one hash slot, so each lock gets its own script, in a pipeline to its
-    node.
+    The keys of a script must be in one hash slot, so each lock gets its own script, in a pipeline to its node.
     """
     request_by_first_key = {request[0][0]: request for request in requests}
     replies: dict[str, Any] = {}

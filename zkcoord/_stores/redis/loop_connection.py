@@ -1,11 +1,9 @@
 """
-`RedisLoopConnection`: lets an event loop send acquires and releases on a connection of redis-py, without a
-thread.
+`RedisLoopConnection`: lets an event loop send acquires and releases on a connection of redis-py, without a thread.
 
-The loop borrows the connection from zkcoord's pool for a while; `leases.pipeline` does that. redis-py still
-connects, logs in, encrypts and parses. But its socket is non-blocking during the loan. With
-``disconnect_on_error=False``, redis-py keeps the start of a reply whose end is missing, and parses it again
-later.
+The loop borrows the connection from zkcoord's pool for a while; `leases.pipeline` does that. redis-py still connects,
+logs in, encrypts and parses. But its socket is non-blocking during the loan. With ``disconnect_on_error=False``,
+redis-py keeps the start of a reply whose end is missing, and parses it again later.
 
 A connection of ``redis.asyncio`` would not do. Only its own loop can close it, so a program that closes its
 loop by hand would get a `ResourceWarning`, and each `asyncio.run` would have to log in anew.
@@ -116,8 +114,7 @@ class RedisLoopConnection:
         """
         Return the tag and result of the oldest request; None if its reply has not arrived in full.
 
-        If the server does not know a script, the request is queued again with the script's text, for the next
-        `flush`.
+        If the server does not know a script, the request is queued again with the script's text, for the next `flush`.
         """
         while True:
             try:

@@ -63,9 +63,8 @@ local function save()
   return answer('1')
 end
 """
-# Appends an entry. ARGV: the span; the member's id, entry and description; a string that the list must
-# contain; the header for a new list, or ""; and a `CapacityCondition`, as its maximum and then each string
-# with its cost.
+# Appends an entry. ARGV: the span; the member's id, entry and description; a string that the list must contain; the
+# header for a new list, or ""; and a `CapacityCondition`, as its maximum and then each string with its cost.
 #
 # The reply is a snapshot. If a `Reservation` uses the path, that has `RESERVED_OWNER` as the value.
 _JOIN = with_memory_check(f"""{_WRITE_PRELUDE}
@@ -98,9 +97,8 @@ for channel, message in string.gmatch(ARGV[#ARGV], '(%S+) ([^\n]+)') do redis.pc
 # Replaces parts of the list. ARGV: the span; the member's id, old text, new text and description of each
 # `ParticipantEdit`; and the notifications, which are sent only if an edit applies. The reply is a snapshot.
 #
-# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the
-# script begins with an empty HDEL, and holders keep their leases. An edit leaves the list about as long as it
-# was.
+# A Redis that is full refuses a command that may need memory only if the script has not written yet. So the script
+# begins with an empty HDEL, and holders keep their leases. An edit leaves the list about as long as it was.
 _APPLY_EDITS = f"""{_WRITE_PRELUDE}
 local is_changed = false
 redis.call('hdel', members, '')
@@ -119,8 +117,7 @@ return save()
 LEASING_SCRIPTS.add(_APPLY_EDITS)
 #: Only reads. It has no ARGV, and the reply is a snapshot.
 _SNAPSHOT = f"{_READ_PRELUDE} return answer('0')"
-# Deletes the list and the descriptions if the lock's key is exactly ARGV[1]. The reply is 1 if it was, else
-# 0.
+# Deletes the list and the descriptions if the lock's key is exactly ARGV[1]. The reply is 1 if it was, else 0.
 #
 # The last token is deleted, too, since the next token will be the clock. But a token that is ahead of the
 # clock is kept, for as long as a plain lock would keep it.

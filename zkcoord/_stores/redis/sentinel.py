@@ -72,8 +72,7 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
     # Celery's form has a whole URL for each sentinel.
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
         url_match = _URL.fullmatch(part)
-        # An @ in the path, the fragment or an option's name suggests a password with characters that are not
-        # escaped.
+        # An @ in the path, the fragment or an option's name suggests a password with characters that are not escaped.
         if url_match is None or "@" in url_match["path"] + (url_match["fragment"] or "") + re.sub(
             "=[^&]*", "", url_match["query"] or ""
         ):

@@ -37,12 +37,10 @@ type Answer = BufferedResult | RunAloneError | None
 
 def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]:
     """
-    Send statements together, and return an answer for each, in their order. Raises the driver's error in an
-    outage.
+    Send statements together, and return an answer for each, in their order. Raises the driver's error in an outage.
 
-    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be
-    repeated outside the batch; or None if nothing was changed, and the operation has to send the statement
-    itself.
+    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be repeated
+    outside the batch; or None if nothing was changed, and the operation has to send the statement itself.
     """
     answers: list[Answer] = []
     while remaining := statements[len(answers) :]:
@@ -61,9 +59,7 @@ def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]
 
 
 def _send(session: SqlSession, statements: list[Statement], answers: list[Answer]) -> None:
-    """
-    Send one message, and append the results to `answers`. Raises the error of the first statement that fails.
-    """
+    """Send one message, and append the results to `answers`. Raises the error of the first statement that fails."""
     probe = session.tag + prefixed(_PROBE, prefix_of(session))
     parts: list[Statement] = []
     for text, values in statements:

@@ -52,12 +52,10 @@ def send_batch(
     session: SqlSession, statements: list[Statement]
 ) -> list[BufferedResult | RunAloneError | None]:
     """
-    Send statements together, and return an answer for each, in their order. Raises the driver's error in an
-    outage.
+    Send statements together, and return an answer for each, in their order. Raises the driver's error in an outage.
 
-    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be
-    repeated outside the batch; or None if nothing was changed, and the operation has to send the statement
-    itself.
+    An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be repeated
+    outside the batch; or None if nothing was changed, and the operation has to send the statement itself.
     """
     order = sorted(range(len(statements)), key=lambda number: statements[number][1]["name"])
     answers = dict(zip(order, _send(session, [statements[number] for number in order]), strict=True))
@@ -65,10 +63,7 @@ def send_batch(
 
 
 def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResult | RunAloneError | None]:
-    """
-    Send sorted statements as one message, or in halves if one is blocked. Return `send_batch`'s answer for
-    each.
-    """
+    """Send sorted statements as one message, or in halves if one is blocked. Return `send_batch`'s answer for each."""
     try:
         return [*map(BufferedResult, _rows_of_each(session, statements))]
     except Exception as error:
@@ -109,9 +104,7 @@ def _run_on_cursor(session: SqlSession, statements: list[Statement]) -> str:
 
 
 def _run_on_bridge(session: SqlSession, statements: list[Statement]) -> str:
-    """
-    Run the statements with a driver for asyncio, and return the text of the setting ``zkcoord.answers``.
-    """
+    """Run the statements with a driver for asyncio, and return the text of the setting ``zkcoord.answers``."""
     texts = [text % {name: _literal(value) for name, value in values.items()} for text, values in statements]
     notices = session.raw.run_script(session.tag + ";".join([_BEGIN, *texts, _END_AS_NOTICE]))
     for notice in notices:
@@ -121,10 +114,7 @@ def _run_on_bridge(session: SqlSession, statements: list[Statement]) -> str:
 
 
 def _literal(value: object) -> str:
-    """
-    Return text or a number as an SQL literal. With ``E``, a backslash means the same under any server
-    setting.
-    """
+    """Return text or a number as an SQL literal. With ``E``, a backslash means the same under any server setting."""
     if isinstance(value, str):
         return "CAST(E'" + value.replace("\\", "\\\\").replace("'", "''") + "' AS text)"
     return f"CAST('{value!r}' AS {_TYPES[type(value)]})"

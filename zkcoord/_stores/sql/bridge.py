@@ -60,8 +60,7 @@ class AsyncioBridge:
 
         self.bridged_dialect: str = engine.dialect.name
         self._driver: str = engine.dialect.driver
-        # Runs a blocking function in a greenlet, in which SQLAlchemy's DB-API adapter can wait for the
-        # driver.
+        # Runs a blocking function in a greenlet, in which SQLAlchemy's DB-API adapter can wait for the driver.
         self._spawn: Callable[..., Coroutine[Any, Any, Any]] = greenlet_spawn
         self._loop = _loop()
         self._call: Future[Any] = Future()  # the latest call on the loop, which `abort` cancels
@@ -120,9 +119,7 @@ class AsyncioBridge:
             closing.result(_CLOSE_TIMEOUT_S)
 
     def _wait[T](self, call: Coroutine[Any, Any, T]) -> T:
-        """
-        Run a coroutine on the event loop, and return its result. Raises `TimeoutError` if `abort` cancels it.
-        """
+        """Run a coroutine on the event loop, and return its result. Raises `TimeoutError` if `abort` cancels it."""
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         self._call = future
         try:
@@ -158,9 +155,7 @@ class AsyncioBridge:
         return int(count) if count.isdigit() else -1, list(map(tuple, rows)), 0
 
     async def _prepare(self, text: str) -> Any:
-        """
-        Return asyncpg's prepared statement for a text, from a cache that drops the least recently used one.
-        """
+        """Return asyncpg's prepared statement for a text, from a cache that drops the least recently used one."""
         if (statement := self._prepared.pop(text, None)) is None:
             statement = await self.driver_connection.prepare(text, name=f"zkcoord_{os.urandom(6).hex()}")
         self._prepared[text] = statement

@@ -1,10 +1,9 @@
 """
 Limits how long a connect waits for a host that has died without closing its port, or tells the user how to.
 
-By default, PostgreSQL's client library libpq waits two minutes for such a host before it tries the next one,
-and such connects use up the threads of zkcoord's connection pool. So zkcoord adds a *limit*, the option
-``tcp_user_timeout``. That ends only a connect that gets no packet back; ``connect_timeout`` would also end a
-slow login.
+By default, PostgreSQL's client library libpq waits two minutes for such a host before it tries the next one, and such
+connects use up the threads of zkcoord's connection pool. So zkcoord adds a *limit*, the option ``tcp_user_timeout``.
+That ends only a connect that gets no packet back; ``connect_timeout`` would also end a slow login.
 
 The limit is removed once the session is set up, since the pool then aborts a statement that is late, or whose
 connection `is_past_tcp_timeout`. On an open connection, the limit would make the kernel give up a close
@@ -116,8 +115,7 @@ def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     """
     Return how the user can limit a connect that hangs; "" if the driver's options have a limit, or need none.
 
-    `driver` is empty for the user's function, whose driver is unknown: all drivers for threads have the same
-    setting.
+    `driver` is empty for the user's function, whose driver is unknown: all drivers for threads have the same setting.
     """
     set_options = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
@@ -169,9 +167,7 @@ def _libpq_settings(driver: str, options: Mapping[str, Any]) -> set[str]:
 
 
 def _service_settings(service: str) -> set[str]:
-    """
-    Return the names of the settings of a service in ``pg_service.conf``; only ``service`` if it is not found.
-    """
+    """Return the names of the settings of a service in ``pg_service.conf``; only ``service`` if it is not found."""
     files = [os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")]
     if directory := os.environ.get("PGSYSCONFDIR"):  # only libpq knows its default
         files.append(os.path.join(directory, "pg_service.conf"))
@@ -193,10 +189,7 @@ def _names_in(lines: Iterable[str], section: str) -> Iterable[str]:
 
 
 def _supports_tcp_user_timeout(driver: str) -> bool:
-    """
-    Whether ``tcp_user_timeout`` works here. It would fail each connect with libpq 11, or on a kernel without
-    it.
-    """
+    """Whether ``tcp_user_timeout`` works here. It would fail each connect with libpq 11, or on a kernel without it."""
     if driver in ("psycopg", "psycopg2") and has_tcp_user_timeout():
         with signals.ignoring_errors():
             module = sys.modules[driver]

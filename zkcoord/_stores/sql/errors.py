@@ -1,12 +1,10 @@
 """
-Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate
-messages.
+Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate messages.
 
 The resulting `ErrorKind` tells the caller whether waiting can help, as in an outage, or a setting is wrong.
 
-The text decides only where the code says too little. libpq reports no code for a failed connect, poolers such
-as pgbouncer use one code for all their errors, and drivers have none for the settings that they refuse
-themselves.
+The text decides only where the code says too little. libpq reports no code for a failed connect, poolers such as
+pgbouncer use one code for all their errors, and drivers have none for the settings that they refuse themselves.
 """
 
 import re
@@ -323,9 +321,7 @@ def classify(error: Exception) -> ErrorKind:
 
 
 def refuses_writes(error: Exception) -> bool:
-    """
-    Whether the error says that the server is read-only or its disk is full. The connection stays usable.
-    """
+    """Whether the error says that the server is read-only or its disk is full. The connection stays usable."""
     errors = (exception for exception in (error, error.__cause__) if exception is not None)
     return any(
         code_of(exception) in _REFUSES_WRITES or _READ_ONLY_ENGINE.search(str(exception))

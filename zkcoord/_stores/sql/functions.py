@@ -1,11 +1,9 @@
 """
-`ConnectFunction`: makes sure that the user's connect function, given as ``client=``, keeps its locks in one
-database.
+`ConnectFunction`: makes sure that the user's connect function, given as ``client=``, keeps its locks in one database.
 
-zkcoord calls the function for each new connection, and its variables may have changed by then. Following the
-change is right for a new password, or for the host that has taken over in a failover. It is wrong for
-``lambda: connect(dsn)`` in a loop over tenants, once `dsn` is the next tenant's: a lock would get two
-holders.
+zkcoord calls the function for each new connection, and its variables may have changed by then. Following the change is
+right for a new password, or for the host that has taken over in a failover. It is wrong for ``lambda: connect(dsn)`` in
+a loop over tenants, once `dsn` is the next tenant's: a lock would get two holders.
 
 A function's *dependencies* are its code and the values that it reads: arguments, closure and globals. Its
 *fingerprints* are one comparable value for each dependency, and a function has *changed* if they differ from
@@ -14,8 +12,7 @@ the time its scope made the next function of the same code.
 
 * Locks whose functions had equal fingerprints share connections. If the first function has changed, an
   unchanged one connects instead.
-* Each connection must reach the database of the previous connection. After a change, that includes the search
-  path.
+* Each connection must reach the database of the previous connection. After a change, that includes the search path.
 * Another host counts as a failover, unless a loop variable has changed.
 * A first connection has no previous one to compare with. It is refused if a loop variable has changed, or if
   a changed value names the connection's database and did not before.
@@ -60,9 +57,7 @@ _CHANGED_WARNING = (
 
 
 class DatabaseLocation(NamedTuple):
-    """
-    The server, database and search path that a connection has reached. On SQLite, `database` is the file.
-    """
+    """The server, database and search path that a connection has reached. On SQLite, `database` is the file."""
 
     server: object
     database: str
@@ -137,16 +132,14 @@ class ConnectFunction:
                     return unchanged_function, connect_from_function(unchanged_function, key)
                 except Exception as error:
                     signals.reraise_if_from_handler(error)
-                    # Unless a loop has made the change, the unchanged function may have missed a new
-                    # password.
+                    # Unless a loop has made the change, the unchanged function may have missed a new password.
                     if changed & _loop_variables(own_function):
                         raise
         return own_function, connect_from_function(own_function, key)
 
     def check(self, function: Any, connection: Any) -> None:
         """
-        Raise `ConfigError` if a new connection may have reached another database than this client's locks are
-        in.
+        Raise `ConfigError` if a new connection may have reached another database than this client's locks are in.
 
         `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. A change that may be a
         failover only logs a warning.
@@ -238,8 +231,7 @@ def _newly_names_database(old: object, new: object, location: DatabaseLocation) 
     """
     Return whether a setting's new value names the location's database or file, and its old value did not.
 
-    For a file, the name of one of its directories counts, too. A setting that was unset or empty does not
-    count.
+    For a file, the name of one of its directories counts, too. A setting that was unset or empty does not count.
     """
     path = PurePath(location.database)
     patterns = [
@@ -253,10 +245,7 @@ def _newly_names_database(old: object, new: object, location: DatabaseLocation) 
 
 
 def _text_pairs(old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    """
-    Yield the old and the new text of a setting, or of each item of a dictionary, unless the old text is
-    empty.
-    """
+    """Yield the old and the new text of a setting, or of each item of a dictionary, unless the old text is empty."""
     are_dicts = type(old) is type(new) is dict
     for pair in [(old[name], new[name]) for name in old if name in new] if are_dicts else [(old, new)]:
         old_text, new_text = map(fingerprint, pair)

@@ -42,8 +42,7 @@ _READ_ONLY_SWITCHES = (
     "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
 )
 
-#: SQLite's errors on a full disk. Like a refused write, they get no hint, which would guess why a statement
-#: hangs.
+#: SQLite's errors on a full disk. Like a refused write, they get no hint, which would guess why a statement hangs.
 _DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
 _DATA_LOSS_TEXT = "after a crash, the database can forget locks and finished runs of jobs"
@@ -240,10 +239,7 @@ def _may_create_in_mysql(connection: SqlSession, table: str) -> bool:
 
 
 def _check_privileges(connection: Any, backend: Backend[Any]) -> Iterator[Finding]:
-    """
-    Yield one finding on whether this user may read and write zkcoord's tables, and create those that are
-    missing.
-    """
+    """Yield one finding on whether this user may read and write zkcoord's tables, and create those that are missing."""
     denied = []
     missing = []
     for table in (prefixed(table, prefix_of(connection)) for table in TABLES):

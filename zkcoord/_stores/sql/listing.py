@@ -33,9 +33,8 @@ _STATEMENTS = {
     "surveys": SELECT_RECORDS_WITH_TIME + " FROM zkcoord_records WHERE lock_name IN ({names})",
     # Returns the records whose lock is in the first list, and whose name has the same index in the second.
     "records": "SELECT lock_name, name, data, version, changed FROM zkcoord_records WHERE {pairs}",
-    # Returns the unexpired rows of the holders of the locks {names}, and of the waiters whose token is in the
-    # second list. Holders come first, and waiters in their order. A waiter's `next_until` is its sequence
-    # number.
+    # Returns the unexpired rows of the holders of the locks {names}, and of the waiters whose token is in the second
+    # list. Holders come first, and waiters in their order. A waiter's `next_until` is its sequence number.
     "queues": """SELECT name, owner, data, token, {times}, {now} AS clock FROM zkcoord_locks
  WHERE (name IN ({names}) OR token IN ({owners})) AND until > {now} ORDER BY token DESC, next_until, owner""",
     "times": "next_until, until",
@@ -47,9 +46,7 @@ _POSTGRES_OVERRIDES = {"times": "CAST(next_until AS BIGINT), CAST(until AS BIGIN
 
 
 def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) -> dict[str, StoredRecord]:
-    """
-    Return records by path, as far as they exist. `paths_by_lock` maps each lock's path to the paths to read.
-    """
+    """Return records by path, as far as they exist. `paths_by_lock` maps each lock's path to the paths to read."""
     paths = {
         (_stored_name(name), _stored_name(path)): path
         for name in paths_by_lock
@@ -72,9 +69,7 @@ def read_reservations(connection: Any, queue_lock_paths: Sequence[str]) -> Recor
 
 
 def snapshot_of(rows: Sequence[Any]) -> RecordsSnapshot:
-    """
-    Convert rows of `SELECT_RECORDS_WITH_TIME` to records by path. Without rows, the snapshot's time is 0.
-    """
+    """Convert rows of `SELECT_RECORDS_WITH_TIME` to records by path. Without rows, the snapshot's time is 0."""
     records = {
         unescape_bytes(path).decode(): StoredRecord(unescape_bytes(data), version, changed // 1000)
         for path, data, version, changed, _ in rows
@@ -83,9 +78,7 @@ def snapshot_of(rows: Sequence[Any]) -> RecordsSnapshot:
 
 
 def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]:
-    """
-    Return the queue of each of these locks by path, with the descriptions of the members of all shared locks.
-    """
+    """Return the queue of each of these locks by path, with the descriptions of the members of all shared locks."""
     # The holder's row has the lock's name. Those of its waiters have a negative token that stands for the lock.
     pairs = [(_stored_name(name), _waiter_values(name, "")["line"]) for name in names]
     name_of = {key: name for name, pair in zip(names, pairs, strict=True) for key in pair}

@@ -87,8 +87,7 @@ class TlsCheck:
             # first two bytes of the flags.
             after_version = greeting.partition(b"\0")[2]
             if greeting[0] == _PROTOCOL_VERSION and len(after_version) >= 15:
-                # Remember this even if the login fails: a server blocks a host that keeps breaking off its
-                # handshakes.
+                # Remember this even if the login fails: a server blocks a host that keeps breaking off its handshakes.
                 self._was_offered = bool(int.from_bytes(after_version[13:15], "little") & _OFFERS_TLS)
                 return self._was_offered
         return True

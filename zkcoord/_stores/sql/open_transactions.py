@@ -1,9 +1,8 @@
 """
 Finds the open transaction that blocks a lock that has no holder, for the command ``zkcoord why``.
 
-A holder can *fence* a transaction of its own: that transaction then locks the lock's row in
-``zkcoord_locks``. The row lock outlasts the holder's lease, so nobody can acquire the lock until the
-transaction ends.
+A holder can *fence* a transaction of its own: that transaction then locks the lock's row in ``zkcoord_locks``. The row
+lock outlasts the holder's lease, so nobody can acquire the lock until the transaction ends.
 
 On PostgreSQL, this only reads: a probe with ``FOR UPDATE`` would have to commit, and would keep the row while
 a synchronous standby is down. MySQL logs no such probe, and frees the row when the statement ends.
@@ -58,8 +57,7 @@ def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
     """
     Return the transaction that blocks the unheld lock at the path `name`.
 
-    Return None if there is none, or the database does not show it. A transaction counts only if two probes
-    find it.
+    Return None if there is none, or the database does not show it. A transaction counts only if two probes find it.
     """
     if isinstance(connection, SqlSession):  # SQLite locks its whole file
         with signals.ignoring_errors():  # this user or server may only read, or lacks a function

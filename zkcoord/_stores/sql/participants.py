@@ -81,8 +81,7 @@ _STATEMENTS = {
     # Writes such a new list into the lock's row, if that has expired or was released.
     "reuse": f"""UPDATE zkcoord_locks SET data = {{next_roster}}, token = {{new_token}}, owner = '{SHARED_OWNER}',
  until = {{expiry}} WHERE name = :name AND until <= {{now}} {{back}}""",
-    # Appends :entry to an unexpired list that contains :match, does not contain :owner, and has enough
-    # capacity.
+    # Appends :entry to an unexpired list that contains :match, does not contain :owner, and has enough capacity.
     "append": """UPDATE zkcoord_locks SET data = {longer_roster}, token = {new_token},
  until = {greatest}(until, {expiry}) WHERE {ours} AND until > {now}
  AND replace(data, :match, '') <> data AND replace(data, :owner, '') = data {has_room} {fits_column} {back}""",
@@ -93,8 +92,7 @@ _STATEMENTS = {
     # Deletes the lock's row if its list is exactly :text. The next token will then be the clock, so the row
     # stays while its token is not behind the clock.
     "close": "DELETE FROM zkcoord_locks WHERE {ours} AND data = :text AND token < {now}",
-    # Frees the row if its list is exactly :text, and keeps it with its token, like that of a released
-    # exclusive lock.
+    # Frees the row if its list is exactly :text, and keeps it with its token, like that of a released exclusive lock.
     "vacate": "UPDATE zkcoord_locks SET owner = '', until = 0, data = '' WHERE {ours} AND data = :text",
     # Creates or replaces descriptions.
     "tell": "INSERT INTO zkcoord_locks {rows} {or_replace}",
@@ -134,10 +132,9 @@ _MYSQL_OVERRIDES = {
     "or_ignore": "IGNORE",
     "or_replace": "ON DUPLICATE KEY UPDATE until = VALUES(until), data = VALUES(data)",
     "fits_column": "AND length(data) < 60000",  # TEXT has 64 KB, and a lenient server would cut it
-    # The next four each combine statements in one message. Each statement commits by itself, and a message
-    # that collides is repeated. :written is 1 if an earlier attempt has changed the list, and else 0.
-    # @zkcoord becomes positive if either attempt has. The first three return the row's `state` if the list
-    # was changed, and else no row.
+    # The next four each combine statements in one message. Each statement commits by itself, and a message that
+    # collides is repeated. :written is 1 if an earlier attempt has changed the list, and else 0. @zkcoord becomes
+    # positive if either attempt has. The first three return the row's `state` if the list was changed, and else no row.
     #
     # Runs ``append``, or else ``make`` if :head is not empty, and then stores the description :d0.
     "join": """{append};SET @zkcoord = ROW_COUNT() + :written;{make} FROM DUAL WHERE @zkcoord = 0 AND :head <> '';
@@ -150,9 +147,8 @@ _MYSQL_OVERRIDES = {
     "swap_and_untell": "{untell};{swap};{after} WHERE ROW_COUNT() > 0",
     # Deletes the descriptions, and runs ``close``. If that fails, `apply_edits` removes the same members.
     "close_and_untell": "{untell};{close}",
-    # Fragment: ends a SELECT that stores the count of changes in @zkcoord, and the list in @roster. Writes
-    # depend on these variables, since a replica would compute another ROW_COUNT(), and a subquery would lock
-    # the list's row.
+    # Fragment: ends a SELECT that stores the count of changes in @zkcoord, and the list in @roster. Writes depend on
+    # these variables, since a replica would compute another ROW_COUNT(), and a subquery would lock the list's row.
     "note": "max(data) INTO @zkcoord, @roster FROM zkcoord_locks WHERE name = :name",
     # Fragment: returns the `state` of the lock's row if @zkcoord is positive.
     "answer": "{after} WHERE @zkcoord > 0",
@@ -226,8 +222,7 @@ class SqlParticipantBackend:
             statements = ["append", "make", "reuse"] if header else ["append"]
         for statement in statements:
             if statement == "reuse" and condition.costs and (current := self.read(connection, name)).owner:
-                # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a
-                # statement.
+                # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a statement.
                 return current
             cursor = _run(connection, statement, name, values, len(condition.costs))
             if cursor is NO_TABLE and header:
@@ -302,8 +297,7 @@ class SqlParticipantBackend:
         """
         Free the path if its list is exactly `text`, and delete the descriptions of `owners`, its members.
 
-        Return whether the path was freed. After False, the caller has to remove the members with
-        `apply_edits`.
+        Return whether the path was freed. After False, the caller has to remove the members with `apply_edits`.
         """
         if len(owners) > _MAX_DESCRIPTIONS:
             return False  # too many descriptions for one statement
@@ -343,8 +337,7 @@ class SqlParticipantBackend:
         self, connection: Any, name: str, cursor: Any, *, is_combined: bool
     ) -> ParticipantsSnapshot | None:
         """
-        Return the path's state after a write, whose result is `cursor`; None if the write has not changed the
-        list.
+        Return the path's state after a write, whose result is `cursor`; None if the write has not changed the list.
 
         PostgreSQL and combined statements return the state themselves. Otherwise it is read now, since any
         later state will do as well.
@@ -356,9 +349,7 @@ class SqlParticipantBackend:
 
 
 def _snapshot(row: Any, is_changed: bool) -> ParticipantsSnapshot:
-    """
-    Convert a row of owner, data, expiry and the server's time. A missing or expired row means a free path.
-    """
+    """Convert a row of owner, data, expiry and the server's time. A missing or expired row means a free path."""
     if not row:
         return ParticipantsSnapshot(is_changed=is_changed)
     owner, text, until_us, now_us = row
@@ -399,8 +390,7 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
                 raise
             if clock.now() >= deadline:
                 raise BlockedError(blocked_reason_of(error, connection)) from error
-            # If a MySQL message got as far as returning the state, the repeat has only the descriptions left
-            # to write.
+            # If a MySQL message got as far as returning the state, the repeat has only the descriptions left to write.
             values["written"] |= rows_before_error(error).rowcount
 
 

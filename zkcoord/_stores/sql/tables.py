@@ -144,8 +144,7 @@ def _engine_option(connection: SqlSession) -> str:
 
 def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
     """
-    Return the connection's user, and the schema or MySQL database for the tables, both quoted for a
-    statement.
+    Return the connection's user, and the schema or MySQL database for the tables, both quoted for a statement.
 
     The schema is empty if none of PostgreSQL's search path exists.
     """

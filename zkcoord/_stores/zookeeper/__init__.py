@@ -23,9 +23,7 @@ class ZooKeeperDriver(Driver):
     has_znodes = True
 
     def accepts(self, client: object) -> bool:
-        """
-        Return whether `client` is meant for ZooKeeper: None, hosts without a scheme, or a client or coordinator.
-        """
+        """Return whether `client` is meant for ZooKeeper: None, hosts without a scheme, or a client or coordinator."""
         if isinstance(client, str):
             return "://" not in client
         return client is None or is_from_package(client, "kazoo", "zkcoord._stores.zookeeper.coordinator")

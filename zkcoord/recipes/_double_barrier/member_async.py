@@ -119,9 +119,7 @@ class AsyncBarrierMember(ABC):
             return True
 
         def renew(writes: TransactionRequest) -> None:
-            """
-            Replace the znode of a session that was given up, whose expiry would look like this member's death.
-            """
+            """Replace the znode of a session that was given up, whose expiry would look like this member's death."""
             writes.delete(self._node)
             writes.create(self._node, ephemeral=True)
 

@@ -58,9 +58,7 @@ class FallbackMember(RecordProtocolMember):
     def _state_after_leave(
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
-        """
-        Return the state to write for this member's wish to leave, counting the tickets too; None if it must wait.
-        """
+        """Return the state to write for this member's wish to leave, counting the tickets too; None if it must wait."""
         names = children
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
             # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
@@ -68,9 +66,7 @@ class FallbackMember(RecordProtocolMember):
         return super()._state_after_leave(state.with_leavers(ids_in(names, LEAVE_PREFIX)), children, deadline)
 
     def _state_after_break(self, state: BarrierState) -> BarrierState:
-        """
-        Return the state that ends the round after this member's timeout. Members with a ticket count as leavers.
-        """
+        """Return the state that ends the round after this member's timeout. Members with a ticket count as leavers."""
         names = znodes.children(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
         return state.after_break_by_node(self._member_id, ids_in(names or (), LEAVE_PREFIX))
 
@@ -241,9 +237,7 @@ class NodeProtocolMember(BarrierMember):
             watches.wait(RECHECK_S)
 
     def _create_ticket(self, prefix: str, barrier_node: Znode, deadline: Deadline) -> None:
-        """
-        Create this member's ticket with `prefix`, unless the record has changed since `barrier_node` was read.
-        """
+        """Create this member's ticket with `prefix`, unless the record has changed since `barrier_node` was read."""
 
         def create(writes: TransactionRequest) -> None:
             # If the record has changed, the ticket may be missing because it was just used.

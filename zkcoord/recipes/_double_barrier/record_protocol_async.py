@@ -6,8 +6,7 @@ fixed number of members enter together, and later leave together. A round is *br
 times out while leaving. The *record* is the data of the barrier's znode: a `BarrierState`, whose methods return the
 next state to write. A write does nothing if the record has changed since it was read.
 
-Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the
-members.
+Every waiter notices a death at once. But each arrival wakes all, so the requests grow with the square of the members.
 """
 
 from collections.abc import Collection, Set
@@ -74,9 +73,7 @@ class AsyncRecordProtocolMember(AsyncBarrierMember):
                 await self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
     async def _wait_to_leave(self, number: int, deadline: Deadline) -> FinishedRound | None:
-        """
-        Record the wish to leave, and wait until round `number` ends. Return its outcome; None at the deadline.
-        """
+        """Record the wish to leave, and wait until round `number` ends. Return its outcome; None at the deadline."""
         with self._follow_tree(deadline) as trees:
             async for tree in trees:
                 barrier_node = tree and tree[""]

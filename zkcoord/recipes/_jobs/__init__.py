@@ -1,9 +1,8 @@
 """
 The code that `once`, `RunOnce`, `Scheduler` and the commands for jobs share. Begin reading with `loop`.
 
-A *job* is work that several hosts are ready to do, and that only one of them should do each time. A *slot* is
-one scheduled time of a job, or a name for work that is done once. An *attempt* is one start of a slot's work
-on one host.
+A *job* is work that several hosts are ready to do, and that only one of them should do each time. A *slot* is one
+scheduled time of a job, or a name for work that is done once. An *attempt* is one start of a slot's work on one host.
 
 - `loop` takes one call through one slot, and `calls` adds what is needed to run a Python function.
 - `outcomes` describes how an attempt has ended, `task_queues` interprets what a function raises for its task

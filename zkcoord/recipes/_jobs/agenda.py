@@ -65,9 +65,8 @@ class Agenda:
         For each job whose time has come, yield its index, the time that was expected, the newest planned
         time, and the next.
 
-        If several of a job's times have passed, as during a suspend, the first two times differ, and the job
-        is yielded only once. After the clock is set back, times come again: the store knows which of them are
-        done.
+        If several of a job's times have passed, as during a suspend, the first two times differ, and the job is yielded
+        only once. After the clock is set back, times come again: the store knows which of them are done.
         """
         if now < self._last_checked_at:
             self._build_heap(now)

@@ -1,10 +1,9 @@
 """
 Finds the planned times of a cron expression in a time zone, as Debian's cron and cronie have them.
 
-A *clock change* is a change of the zone's offset from UTC, as for summer time. An expression whose minute or
-hour begins with a star follows the wall clock: it has no run at a time that a clock change skips, and two at
-a repeated time. Any other expression runs once for each of its times, and at the change if that skips the
-time.
+A *clock change* is a change of the zone's offset from UTC, as for summer time. An expression whose minute or hour
+begins with a star follows the wall clock: it has no run at a time that a clock change skips, and two at a repeated
+time. Any other expression runs once for each of its times, and at the change if that skips the time.
 
 The library cronsim only gets times without a zone. With a zone, it can loop for ever at a clock change, or
 step over a run.

@@ -1,16 +1,13 @@
 """
 The rules by which timers with different schedules for one job agree on one of them. No I/O and no clock.
 
-A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned
-time, and its `asked` is that time. A job's stored *plan* says which slot the job has reached, and when its
-next run is expected.
+A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned time, and its
+`asked` is that time. A job's stored *plan* says which slot the job has reached, and when its next run is expected.
 
-The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting
-schedule, a *rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot
-simply ask them:
+The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting schedule, a
+*rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot simply ask them:
 
-1. A timer that has just started assumes a deployment, and replaces a schedule for which no host sends
-   heartbeats.
+1. A timer that has just started assumes a deployment, and replaces a schedule for which no host sends heartbeats.
 2. That opens a *dispute*. While it lasts, the hosts with the stored schedule send heartbeats, and rivals poll
    them. A rival replaces the schedule only after the heartbeats have stopped. So neither an old host that
    restarts during a deployment nor a host with another time zone takes the job back.
@@ -19,8 +16,7 @@ simply ask them:
 4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as
    those of 0.3.0 and ``zkcoord run``. The timer replaces that schedule only after it has missed a run.
 
-The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do
-not know.
+The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
 """
 
 from contextlib import suppress
@@ -57,9 +53,7 @@ def heartbeat_interval_s(gap_s: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Dispute:
-    """
-    The record of a dispute. Schedules are texts that include their zone, and times are in seconds since 1970.
-    """
+    """The record of a dispute. Schedules are texts that include their zone, and times are in seconds since 1970."""
 
     holder: str = ""  # the schedule whose hosts have sent the last heartbeat
     beat_at: float = 0.0  # when that heartbeat was sent
@@ -83,8 +77,7 @@ class Dispute:
 
     def with_conflicting_schedule(self, rival: str, next_at: float, gap_s: float) -> Dispute:
         """
-        Return the dispute with the schedule `rival`, whose next run is at `next_at`, and whose runs are
-        `gap_s` apart.
+        Return the dispute with the schedule `rival`, whose next run is at `next_at`, and whose runs are `gap_s` apart.
 
         The dispute is unchanged if the rival that it has already lasts as long and needs heartbeats as often.
         So several rivals do not keep overwriting each other, and none shortens the dispute.
@@ -100,10 +93,7 @@ class Dispute:
 
 
 def dispute_of(fields: dict[str, Any] | None) -> Dispute:
-    """
-    Return the dispute that `Dispute.fields` has stored. Without valid fields, return one that has long
-    expired.
-    """
+    """Return the dispute that `Dispute.fields` has stored. Without valid fields, return one that has long expired."""
     dispute = Dispute(**{name: value for name, value in (fields or {}).items() if name in Dispute.__slots__})
     intervals_s: tuple[Any, ...] = dispute.beat_s, dispute.rival_beat_s
     if not all(
@@ -178,12 +168,10 @@ class ConflictingSchedule:
 
     def should_catch_up(self, planned: float, following: float, history: JobHistory, now: float) -> bool:
         """
-        Return whether to catch up the time `planned`, which this timer has left to the hosts with the former
-        schedule.
+        Return whether to catch up the time `planned`, which this timer has left to the hosts with the former schedule.
 
-        It is caught up only before the `following` planned time, and in two cases. Either those hosts were
-        already gone at that time. Or they left before their own run of the same period, so that the period
-        would have no run at all.
+        It is caught up only before the `following` planned time, and in two cases. Either those hosts were already gone
+        at that time. Or they left before their own run of the same period, so that the period would have no run at all.
         """
         if not planned <= now < following:
             return False
@@ -215,8 +203,7 @@ def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) ->
         return False
     moment = now
     first_missed = first_missed_time(stored, history)
-    # Step back from `now`, each time to the earlier of the two schedules' last times, until they are the
-    # same.
+    # Step back from `now`, each time to the earlier of the two schedules' last times, until they are the same.
     for _ in range(_MAX_COMPARED_TIMES):
         moment, later = sorted(
             (stored.planned_times_around(moment)[0], table.planned_times_around(moment)[0])

@@ -1,8 +1,7 @@
 """
 Calls the user's ``on_end=`` hook of a job, with a timeout. Whatever the hook does, the job's result stays.
 
-The hook is called when a *slot*, which is one scheduled time or named run of the job, is done or has failed
-for good.
+The hook is called when a *slot*, which is one scheduled time or named run of the job, is done or has failed for good.
 """
 
 import asyncio
@@ -92,9 +91,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
 
 
 def run_to_end(result: object, timeout_s: float) -> None:
-    """
-    If a hook's `result` is a coroutine, run it in a new event loop. This is for a job that has no event loop.
-    """
+    """If a hook's `result` is a coroutine, run it in a new event loop. This is for a job that has no event loop."""
     if inspect.iscoroutine(result):
         asyncio.run(_awaited(result, timeout_s))
 

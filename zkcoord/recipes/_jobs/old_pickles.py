@@ -5,10 +5,7 @@ from typing import Any
 
 
 class Discarded:
-    """
-    Stands in for an object that only the first release used. 1.5.4 keeps it when it stores such a pickle
-    again.
-    """
+    """Stands in for an object that only the first release used. 1.5.4 keeps it when it stores such a pickle again."""
 
 
 sys.modules["zkcoord._aliases.pickled"] = sys.modules[__name__]  # where those pickles have that class

@@ -1,9 +1,8 @@
 """
 How the work of a job has ended, in the terms of a command: exit code 0, another code, or an interruption.
 
-A *slot* is one occasion on which one of several hosts should run a job. An *attempt* is one start of the
-slot's work, under the job's lock. A *call* is one host's part in the slot, in which it makes any number of
-attempts, or none.
+A *slot* is one occasion on which one of several hosts should run a job. An *attempt* is one start of the slot's work,
+under the job's lock. A *call* is one host's part in the slot, in which it makes any number of attempts, or none.
 """
 
 import re
@@ -59,8 +58,7 @@ class CallResult:
     outcome: AttemptOutcome | None = None  # of the last attempt, if it was made here
     last_attempt: JobAttempt | None = None  # otherwise that attempt, if the job's history has it
     loss: ZkCoordError | None = None  # the lock was lost during or after the attempt here
-    # The pause of the job that has stopped the call. The state is then SKIPPED, or FAILED after an attempt
-    # here.
+    # The pause of the job that has stopped the call. The state is then SKIPPED, or FAILED after an attempt here.
     pause: Pause | None = None
 
     @property
@@ -79,10 +77,7 @@ class CallResult:
         return LOST_EXIT_CODE if text.startswith(GrantLostError.__name__) else 1
 
     def failure_message(self, slot: str) -> str:
-        """
-        Return a sentence about the slot named `slot`, whose last attempt has failed on another host, or has
-        died.
-        """
+        """Return a sentence about the slot named `slot`, whose last attempt has failed on another host, or has died."""
         where = f" on {self.last_attempt.host}" if self.last_attempt else ""
         if self.state is SlotState.DIED:
             return f"the process{where} that made the last of {self.number} attempts at slot {slot} has died"

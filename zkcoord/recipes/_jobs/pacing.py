@@ -1,13 +1,11 @@
 """
 Limits how many jobs a timer, such as `Scheduler`, starts at a time. No I/O and no clock.
 
-A *start* is that of a worker thread or task, either for a *run* of a job or for a *poll* of its stored
-schedule.
+A *start* is that of a worker thread or task, either for a *run* of a job or for a *poll* of its stored schedule.
 
-Thousands of jobs that start at once spend their time on threads and timeouts. So only a few may wait for the
-store's first reply at a time. The later requests of a run share the same connections, so starts follow the
-speed of the store and of this process. A job that works, or waits for another host, has had its first reply,
-and delays no other job.
+Thousands of jobs that start at once spend their time on threads and timeouts. So only a few may wait for the store's
+first reply at a time. The later requests of a run share the same connections, so starts follow the speed of the store
+and of this process. A job that works, or waits for another host, has had its first reply, and delays no other job.
 """
 
 import math
@@ -21,10 +19,7 @@ STALLED_S = 1.0
 
 
 class StartThrottle[T]:
-    """
-    Queues starts, and admits a few at a time. Runs and polls have two queues that alternate, so neither
-    starves.
-    """
+    """Queues starts, and admits a few at a time. Runs and polls have two queues that alternate, so neither starves."""
 
     def __init__(self) -> None:
         self._runs: deque[T] = deque()
@@ -43,9 +38,7 @@ class StartThrottle[T]:
         (self._polls if is_poll else self._runs).append(start)
 
     def admit(self, now: float) -> T | None:
-        """
-        Return the next queued start; None if there is none, or too many starts wait for their first reply.
-        """
+        """Return the next queued start; None if there is none, or too many starts wait for their first reply."""
         if now >= self._last_progress_at + STALLED_S:
             self._starting.clear()
         if len(self._starting) >= MAX_STARTING or not (self._runs or self._polls):

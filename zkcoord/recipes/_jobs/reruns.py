@@ -1,10 +1,8 @@
 """
-Supports running a job's function again by hand: builds the command for that, and tracks which call is the
-rerun.
+Supports running a job's function again by hand: builds the command for that, and tracks which call is the rerun.
 
-A *slot* is one scheduled time or named run of a job, which normally runs only once. ``zkcoord run --again``
-holds the job's lock, begins another attempt at a slot, and starts the user's program. A `Rerun` describes
-that attempt.
+A *slot* is one scheduled time or named run of a job, which normally runs only once. ``zkcoord run --again`` holds the
+job's lock, begins another attempt at a slot, and starts the user's program. A `Rerun` describes that attempt.
 
 In that program, the first call of ``once`` or ``RunOnce.run`` with the command's path gets its slot, attempt
 number and fencing token, and runs its ``on_end`` hook. Later calls find the slot done. A call on another
@@ -45,8 +43,7 @@ def wrong_job_warning(path: str, slot: Slot) -> str | None:
 
 def how_to_rerun(path: str, slot: Slot) -> str:
     """
-    Return the hint that says how to run a slot again. Its command has the time zone, since a shell may have
-    another.
+    Return the hint that says how to run a slot again. Its command has the time zone, since a shell may have another.
     """
     if slot.schedule is None:
         # Do not suggest `run --again` here: a server that migrates at its start would keep the job's lock.

@@ -20,10 +20,7 @@ from zkcoord.recipes._jobs.slots import JobHistory, Slot
 
 
 class _DefaultSeconds(float):
-    """
-    Distinguishes the default from the same number given by the caller, with which no named slot is kept
-    longer.
-    """
+    """Distinguishes the default from the same number given by the caller, with which no named slot is kept longer."""
 
 
 #: Seconds until a slot is forgotten, unless the caller says otherwise.
@@ -35,8 +32,7 @@ KEPT_NAMES = 1_000
 #: A sweep reads this many slots in one request, and deletes at most this many.
 SWEEP_BATCH_SIZE = 250
 
-#: The minimum and maximum number of runs from one sweep to the next, for a job that has `KEPT_NAMES` named
-#: slots.
+#: The minimum and maximum number of runs from one sweep to the next, for a job that has `KEPT_NAMES` named slots.
 MIN_RUNS_BETWEEN_SWEEPS = 16
 _MAX_RUNS_BETWEEN_SWEEPS = SWEEP_BATCH_SIZE // 2
 
@@ -61,8 +57,7 @@ def has_form_of_schedule(name: str) -> bool:
 
 def is_named_slot(name: str, fields: dict[str, Any], slot: Slot, history: JobHistory) -> bool:
     """
-    Return whether the record with `name` and `fields` is that of a named slot. `slot` is what the job runs
-    now.
+    Return whether the record with `name` and `fields` is that of a named slot. `slot` is what the job runs now.
 
     Records of 1.5.4 have no field that says so. A record without it belongs to a schedule only if the job has
     a schedule, and the name has such a form.
@@ -110,9 +105,7 @@ def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[li
 
 
 def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:
-    """
-    Return whether a slot's name is a date without a year, which has come round again since the time `ended`.
-    """
+    """Return whether a slot's name is a date without a year, which has come round again since the time `ended`."""
     if slot.schedule is not None or slot.asked < ended + _LAST_YEAR_S:
         return False
     if _DATE_WITHOUT_YEAR.fullmatch(slot.name):

@@ -205,10 +205,7 @@ class AsyncScheduleSync:
         )
 
     def _result_with_own_schedule(self, history: JobHistory, next_poll_s: float | None) -> PollResult:
-        """
-        Return the result of a poll after which the job has this timer's schedule. Warn if it had another
-        before.
-        """
+        """Return the result of a poll after which the job has this timer's schedule. Warn if it had another before."""
         former, self._conflict = self._conflict, None
         if former is not None:
             next_at = datetime.fromtimestamp(history.next_at() or 0.0, UTC)
@@ -230,10 +227,7 @@ class AsyncScheduleSync:
         return await self._job.store.put(self._record.path, dispute_record, data, deadline)
 
     def _slots_around(self, moment: float) -> tuple[Slot, Slot]:
-        """
-        Return the slots of the last planned time and the next. They are cached, since they cost more than a
-        poll.
-        """
+        """Return the slots of the last planned time and the next. They are cached, since they cost more than a poll."""
         if self._slots is None or not self._slots[0].asked <= moment < self._slots[1].asked:
             planned, following = self._timetable.planned_times_around(moment)
             self._slots = planned_slot(self._schedule, planned), planned_slot(self._schedule, following)

@@ -2,9 +2,8 @@
 Decides what the holder of a job's lock does with a slot. No I/O: `Job.begin_attempt` reads before, and writes
 afterwards.
 
-A *slot* is one scheduled time or named run of a job, which one of several hosts should do. An *attempt* is
-one start of its work. A slot is *open* while it still needs an attempt. A *forced* slot gets one more attempt
-even if it has ended.
+A *slot* is one scheduled time or named run of a job, which one of several hosts should do. An *attempt* is one start of
+its work. A slot is *open* while it still needs an attempt. A *forced* slot gets one more attempt even if it has ended.
 """
 
 from collections.abc import Iterable

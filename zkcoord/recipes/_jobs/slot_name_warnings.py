@@ -9,8 +9,7 @@ refused if it is surely a mistake.
 import difflib
 import re
 
-#: Syntax that a shell, a template or strftime would have removed, and the dangling end that an empty variable
-#: leaves.
+#: Syntax that a shell, a template or strftime would have removed, and the dangling end that an empty variable leaves.
 _UNEXPANDED = r"""[$`\\{}\x00-\x1f]|%[-(]?[a-zA-Z]|^[\s'"“‘<]|[\s'"”’_=/:+-]$"""
 
 #: Wildcards, macros, and a row of fields, in which a shell may have put names of files.
@@ -62,8 +61,7 @@ _HEXADECIMAL = r"[0-9a-f]{6,}|(\w\w:){3,}\w\w"
 
 def name_warning(name: str) -> str | None:
     """
-    Return why a name is suspect, as a phrase that can follow the name in a message; None if it is not
-    suspect.
+    Return why a name is suspect, as a phrase that can follow the name in a message; None if it is not suspect.
 
     A name is suspect if it has the syntax of a shell or of cron, or speaks of time without a number that
     could change from run to run.
@@ -83,9 +81,7 @@ def name_warning(name: str) -> str | None:
 
 
 def is_surely_not_a_name(suspect_name: str) -> bool:
-    """
-    Return whether a suspect name has the syntax of a shell or of a scheduler, or speaks of nothing but time.
-    """
+    """Return whether a suspect name has the syntax of a shell or of a scheduler, or speaks of nothing but time."""
     text = " ".join(suspect_name.lower().split()).strip("'\"“”‘’")
     text = re.sub(r"^(cron_)?tz=\S* ", "", text).replace("_", " ")
     if re.search(_SURELY_UNEXPANDED, suspect_name) or re.search(_SURELY_FIELDS, text):

@@ -1,13 +1,11 @@
 """
-Recognizes the exceptions and values with which a job's function signals to its task queue, such as Celery's
-`Retry`.
+Recognizes the exceptions and values with which a job's function signals to its task queue, such as Celery's `Retry`.
 
 zkcoord normally retries a function that fails, until its *slot*, which is one scheduled time or named run of
 the job, has used up its attempts. But the queue must get such a signal at once, so the signal ends the call.
 
-A signal counts as a failed attempt: otherwise the queue's own retries, after each start by its scheduler,
-would repeat failing work beyond ``attempts``. Classes and methods are known by their package and name, so no
-queue is imported.
+A signal counts as a failed attempt: otherwise the queue's own retries, after each start by its scheduler, would repeat
+failing work beyond ``attempts``. Classes and methods are known by their package and name, so no queue is imported.
 """
 
 import sys
@@ -31,8 +29,7 @@ _FAILURE_SIGNALS = {
     "taskiq.TaskRejectedError",
 }
 
-#: Functions raise these after finished work, but also after failures. So nobody repeats the slot, and it is
-#: not done.
+#: Functions raise these after finished work, but also after failures. So nobody repeats the slot, and it is not done.
 _NO_RESULT_SIGNALS = {"celery.Ignore", "taskiq.NoResultError"}
 
 _UNKNOWN_OUTCOME_HINT = (
@@ -42,8 +39,7 @@ _UNKNOWN_OUTCOME_HINT = (
 
 def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     """
-    Return the outcome to record if the function has raised or returned a signal for its queue; else the same
-    outcome.
+    Return the outcome to record if the function has raised or returned a signal for its queue; else the same outcome.
     """
     error = outcome.error
     queue_signal = outcome.value if error is None else error
@@ -85,8 +81,7 @@ def _qualified_name(module: object, name: str) -> str:
 
 def _reaches_celery(queue_signal: object, names: set[str]) -> bool:
     """
-    Return whether a signal of Celery is meant for the Celery task that is running now. `names` are its known
-    classes.
+    Return whether a signal of Celery is meant for the Celery task that is running now. `names` are its known classes.
 
     Celery's classes can also come from another task, which the function has called or has waited for.
     """

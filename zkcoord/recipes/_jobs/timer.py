@@ -162,9 +162,7 @@ class JobTimer:
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
     def _live_workers(self) -> list[Any]:
-        """
-        Return the ticker and the workers that are still alive, without those that the caller cannot wait for.
-        """
+        """Return the ticker and the workers that are still alive, without those that the caller cannot wait for."""
         pollers = (state.poller for state in self._states)
         workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
         return [
@@ -224,9 +222,7 @@ class JobTimer:
                 )
 
     def _tick_until_stopped(self, agenda: Agenda) -> None:
-        """
-        Poll each job. Then, until the timer stops, handle the workers' results, start what is due, and sleep.
-        """
+        """Poll each job. Then, until the timer stops, handle the workers' results, start what is due, and sleep."""
         for state in self._states:
             self._queue_poll(state)
         while True:
@@ -258,8 +254,7 @@ class JobTimer:
 
     def _start_worker(self, start: _PendingStart) -> None:
         """
-        Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all
-        starts.
+        Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all starts.
         """
         state = start.state
         try:
@@ -276,10 +271,7 @@ class JobTimer:
     # --- runs
 
     def _queue_due_runs(self, agenda: Agenda) -> None:
-        """
-        Queue a run for each job whose planned time has come, and warn of the times that have passed
-        unnoticed.
-        """
+        """Queue a run for each job whose planned time has come, and warn of the times that have passed unnoticed."""
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
         for job_index, expected, planned, following in agenda.due(clock.wall()):
@@ -323,17 +315,14 @@ class JobTimer:
         return "more jobs are due than this host can start"
 
     def _queue_run(self, state: _JobState) -> None:
-        """
-        Queue the start of a run, if the job may run, has a slot that waits, and has no current or queued run.
-        """
+        """Queue the start of a run, if the job may run, has a slot that waits, and has no current or queued run."""
         if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
             state.run_queued_at = clock.now()
             self._throttle.add(_PendingStart(state, is_poll=False), is_poll=False)
 
     def _begin_run(self, start: _PendingStart) -> None:
         """
-        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot
-        instead.
+        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot instead.
 
         Raises `RuntimeError` if the worker cannot be started. The slot then still waits.
         """
@@ -383,8 +372,7 @@ class JobTimer:
         """
         Handle the end of a run's worker, and queue the job's next slot.
 
-        If the run has found another schedule in the store, poll the job, and keep the slot for after that
-        poll.
+        If the run has found another schedule in the store, poll the job, and keep the slot for after that poll.
         """
         state = start.state
         self._throttle.mark_replied(start, clock.now())
@@ -405,8 +393,7 @@ class JobTimer:
 
     def _abandon_hung_runs(self) -> None:
         """
-        Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry
-        its slot.
+        Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry its slot.
         """
         self._next_hung_at = math.inf
         for state in self._states:
@@ -451,10 +438,7 @@ class JobTimer:
                 self._queue_poll(state)
 
     def _begin_poll(self, start: _PendingStart) -> None:
-        """
-        Start the worker of a poll. The time that the poll was queued does not make a slot late that waits for
-        it.
-        """
+        """Start the worker of a poll. The time that the poll was queued does not make a slot late that waits for it."""
         state = start.state
         state.poller = spawn(self._poll, start)
         if state.due is not None and not state.may_run:
@@ -472,8 +456,7 @@ class JobTimer:
 
     def _on_poll_failed(self, start: _PendingStart, error: Exception) -> None:
         """
-        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the
-        runs try.
+        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the runs try.
         """
         state = start.state
         if is_outage(error):
@@ -497,8 +480,7 @@ class JobTimer:
 
     def _on_polled(self, start: _PendingStart, result: PollResult) -> None:
         """
-        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was
-        missed.
+        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was missed.
         """
         state = start.state
         self._end_poll(start, result.next_poll_s)
@@ -516,8 +498,7 @@ class JobTimer:
     @staticmethod
     def _leave_to_others(state: _JobState, history: JobHistory) -> None:
         """
-        Drop the job's waiting slots, since the job has the schedule of other hosts. Remember the newest for a
-        catch-up.
+        Drop the job's waiting slots, since the job has the schedule of other hosts. Remember the newest for a catch-up.
         """
         if state.due is not None:
             reason = (
@@ -535,8 +516,7 @@ class JobTimer:
         self, state: _JobState, result: PollResult, former: ConflictingSchedule
     ) -> None:
         """
-        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's
-        schedule.
+        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's schedule.
 
         That is a missed time of this timer's schedule, and an unfinished slot of the former schedule. Missed
         times of the former schedule only get a warning.
@@ -567,8 +547,7 @@ class JobTimer:
     @staticmethod
     def _catch_up(state: _JobState, history: JobHistory, moment: float) -> None:
         """
-        Make the last planned time up to `moment` the job's next run, if it was missed and it is not too late
-        for it.
+        Make the last planned time up to `moment` the job's next run, if it was missed and it is not too late for it.
 
         Earlier missed times only get a warning.
         """

@@ -41,8 +41,7 @@ from zkcoord.recipes._jobs.timer_jobs_async import (
     is_outage,
 )
 
-#: The ticker's longest sleep in seconds. A sleep neither counts a suspend nor notices that the wall clock is
-#: set.
+#: The ticker's longest sleep in seconds. A sleep neither counts a suspend nor notices that the wall clock is set.
 MAX_SLEEP_S = 5.0
 
 #: Seconds between two checks by `stop` of whether the jobs have ended.
@@ -175,8 +174,7 @@ class AsyncJobTimer:
 
         def cancel(self, *, is_work_spared: bool = False) -> None:
             """
-            Cancel the tasks of the runs and polls. With `is_work_spared`, runs that are working or recording
-            go on.
+            Cancel the tasks of the runs and polls. With `is_work_spared`, runs that are working or recording go on.
             """
             run_workers = [run.worker for run in self._runs() if not (is_work_spared and run.is_busy)]
             for worker in (*run_workers, *(state.poller for state in self._states)):
@@ -193,9 +191,7 @@ class AsyncJobTimer:
         return [run for state in self._states for run in (state.run, *state.hung) if run is not None]
 
     def _live_workers(self) -> list[Any]:
-        """
-        Return the ticker and the workers that are still alive, without those that the caller cannot wait for.
-        """
+        """Return the ticker and the workers that are still alive, without those that the caller cannot wait for."""
         pollers = (state.poller for state in self._states)
         workers = [self._ticker, *pollers, *(run.worker for run in self._runs())]
         if ASYNC:
@@ -265,9 +261,7 @@ class AsyncJobTimer:
                 )
 
     async def _tick_until_stopped(self, agenda: Agenda) -> None:
-        """
-        Poll each job. Then, until the timer stops, handle the workers' results, start what is due, and sleep.
-        """
+        """Poll each job. Then, until the timer stops, handle the workers' results, start what is due, and sleep."""
         for state in self._states:
             self._queue_poll(state)
         while True:
@@ -302,8 +296,7 @@ class AsyncJobTimer:
 
     def _start_worker(self, start: _AsyncPendingStart) -> None:
         """
-        Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all
-        starts.
+        Start the worker of a run or a poll. If no worker can be started, queue the start again, and pause all starts.
         """
         state = start.state
         try:
@@ -320,10 +313,7 @@ class AsyncJobTimer:
     # --- runs
 
     def _queue_due_runs(self, agenda: Agenda) -> None:
-        """
-        Queue a run for each job whose planned time has come, and warn of the times that have passed
-        unnoticed.
-        """
+        """Queue a run for each job whose planned time has come, and warn of the times that have passed unnoticed."""
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
         for job_index, expected, planned, following in agenda.due(clock.wall()):
@@ -367,17 +357,14 @@ class AsyncJobTimer:
         return "more jobs are due than this host can start"
 
     def _queue_run(self, state: _AsyncJobState) -> None:
-        """
-        Queue the start of a run, if the job may run, has a slot that waits, and has no current or queued run.
-        """
+        """Queue the start of a run, if the job may run, has a slot that waits, and has no current or queued run."""
         if state.may_run and (state.retry or state.due) and state.run is None and state.run_queued_at is None:
             state.run_queued_at = clock.now()
             self._throttle.add(_AsyncPendingStart(state, is_poll=False), is_poll=False)
 
     def _begin_run(self, start: _AsyncPendingStart) -> None:
         """
-        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot
-        instead.
+        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot instead.
 
         Raises `RuntimeError` if the worker cannot be started. The slot then still waits.
         """
@@ -427,8 +414,7 @@ class AsyncJobTimer:
         """
         Handle the end of a run's worker, and queue the job's next slot.
 
-        If the run has found another schedule in the store, poll the job, and keep the slot for after that
-        poll.
+        If the run has found another schedule in the store, poll the job, and keep the slot for after that poll.
         """
         state = start.state
         self._throttle.mark_replied(start, clock.now())
@@ -449,8 +435,7 @@ class AsyncJobTimer:
 
     def _abandon_hung_runs(self) -> None:
         """
-        Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry
-        its slot.
+        Let each job go on without a run that ``max_hold`` could not stop, as another host would: first retry its slot.
         """
         self._next_hung_at = math.inf
         for state in self._states:
@@ -495,10 +480,7 @@ class AsyncJobTimer:
                 self._queue_poll(state)
 
     def _begin_poll(self, start: _AsyncPendingStart) -> None:
-        """
-        Start the worker of a poll. The time that the poll was queued does not make a slot late that waits for
-        it.
-        """
+        """Start the worker of a poll. The time that the poll was queued does not make a slot late that waits for it."""
         state = start.state
         state.poller = spawn(self._poll, start)
         if state.due is not None and not state.may_run:
@@ -516,8 +498,7 @@ class AsyncJobTimer:
 
     def _on_poll_failed(self, start: _AsyncPendingStart, error: Exception) -> None:
         """
-        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the
-        runs try.
+        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the runs try.
         """
         state = start.state
         if is_outage(error):
@@ -541,8 +522,7 @@ class AsyncJobTimer:
 
     def _on_polled(self, start: _AsyncPendingStart, result: PollResult) -> None:
         """
-        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was
-        missed.
+        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was missed.
         """
         state = start.state
         self._end_poll(start, result.next_poll_s)
@@ -560,8 +540,7 @@ class AsyncJobTimer:
     @staticmethod
     def _leave_to_others(state: _AsyncJobState, history: JobHistory) -> None:
         """
-        Drop the job's waiting slots, since the job has the schedule of other hosts. Remember the newest for a
-        catch-up.
+        Drop the job's waiting slots, since the job has the schedule of other hosts. Remember the newest for a catch-up.
         """
         if state.due is not None:
             reason = (
@@ -579,8 +558,7 @@ class AsyncJobTimer:
         self, state: _AsyncJobState, result: PollResult, former: ConflictingSchedule
     ) -> None:
         """
-        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's
-        schedule.
+        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's schedule.
 
         That is a missed time of this timer's schedule, and an unfinished slot of the former schedule. Missed
         times of the former schedule only get a warning.
@@ -611,8 +589,7 @@ class AsyncJobTimer:
     @staticmethod
     def _catch_up(state: _AsyncJobState, history: JobHistory, moment: float) -> None:
         """
-        Make the last planned time up to `moment` the job's next run, if it was missed and it is not too late
-        for it.
+        Make the last planned time up to `moment` the job's next run, if it was missed and it is not too late for it.
 
         Earlier missed times only get a warning.
         """

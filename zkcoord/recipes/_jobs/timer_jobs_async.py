@@ -27,12 +27,10 @@ from zkcoord.recipes._jobs.slots import Slot, SlotState, is_schedule_mismatch
 from zkcoord.recipes._jobs.timetable import Timetable
 from zkcoord.znodes import Deadline
 
-#: Seconds until the next request to a store that has not replied, or the next start of a job that has got no
-#: thread.
+#: Seconds until the next request to a store that has not replied, or the next start of a job that has got no thread.
 RETRY_PAUSE_S = 1.0
 
-#: The minimum time in seconds after ``max_hold`` in which a function can notice the loss of its lock, and
-#: return.
+#: The minimum time in seconds after ``max_hold`` in which a function can notice the loss of its lock, and return.
 _MIN_HUNG_GRACE_S = 1.0
 
 
@@ -78,8 +76,7 @@ class AsyncTimerJob:
 
     def log_error(self, event: str, text: str, error: BaseException, **fields: object) -> None:
         """
-        Log that `text` has happened because of `error`: with the text of an error of zkcoord, else with the
-        traceback.
+        Log that `text` has happened because of `error`: with the text of an error of zkcoord, else with the traceback.
         """
         if isinstance(error, ZkCoordError):
             self.log_event(
@@ -96,8 +93,7 @@ class AsyncTimerJob:
 
     def warn_times_left_out(self, table: Timetable, first: float, newest: float, reason: str) -> None:
         """
-        Log one line for the planned times that get no run, from `first` up to, but without, `newest`, if
-        there are any.
+        Log one line for the planned times that get no run, from `first` up to, but without, `newest`, if there are any.
         """
         if first < newest:
             since, until = (
@@ -157,9 +153,7 @@ class AsyncSlotParticipation:
 
     @property
     def is_busy(self) -> bool:
-        """
-        Whether an attempt is working or recording its end, and is not hung, so that it is worth waiting for.
-        """
+        """Whether an attempt is working or recording its end, and is not hung, so that it is worth waiting for."""
         loop = self.loop
         return loop is not None and loop.is_busy and not self.is_hung
 
@@ -172,8 +166,7 @@ class AsyncSlotParticipation:
         """
         Run the job's loop, and return once the slot has ended, or this host has given up. Errors are logged.
 
-        If the store is unavailable before any work, the loop is started again, until it is too late for the
-        slot.
+        If the store is unavailable before any work, the loop is started again, until it is too late for the slot.
         """
         timer_job = self.timer_job
         slot = self.pending_run.slot
@@ -219,8 +212,7 @@ class AsyncSlotParticipation:
         """
         Configure a new loop for running under a timer, and remember it. Cancel it if the timer has stopped.
 
-        `decorator_changes` keeps tracking the sessions of the job's decorators only if they have an open
-        transaction.
+        `decorator_changes` keeps tracking the sessions of the job's decorators only if they have an open transaction.
         """
         loop.is_in_transaction = decorator_changes.is_in_transaction()
         if not loop.is_in_transaction:

@@ -1,8 +1,7 @@
 """
 Recognizes a test whose job does nothing because an earlier test has done the slot.
 
-A *slot* is one scheduled time or named run of a job, and runs only once. An *attempt* is one start of its
-work.
+A *slot* is one scheduled time or named run of a job, and runs only once. An *attempt* is one start of its work.
 
 A job's records are committed on zkcoord's own connection, so they outlive the rollback at the end of a test.
 Outside of tests, a slot that is done is the normal case, and worth no message.

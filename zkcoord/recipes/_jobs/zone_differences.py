@@ -10,10 +10,9 @@ images replaces the file of Etc/UTC, or if the hosts' tzdata differ. To refuse s
 fleet. So the job's plan has the offset from UTC of the host that made it. The host whose clock is ahead
 reaches each time first, and the others find it taken.
 
-If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else
-an hourly job would stand still for as many hours as the readings differ. When the host that is ahead returns,
-the others still run the times between the two clocks, as far as the job's short history shows that they were
-left out.
+If the next run of that plan is missed, the next host to start takes over, even with a time that has run: else an hourly
+job would stand still for as many hours as the readings differ. When the host that is ahead returns, the others still
+run the times between the two clocks, as far as the job's short history shows that they were left out.
 
 A slot is named by its moment, and a name runs once. So the readings give one time on the wall clock two
 names, and `equivalent_slot` must give a start the name under which the plan's host runs that time. That
@@ -21,8 +20,7 @@ host's clock is `ahead_s` ahead of ours, which may be negative, so our time fell
 ``slot.due - ahead_s``. The first case that applies decides:
 
 1. The plan's run has not begun, ours has, or the readings agree: there is nothing to translate.
-2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own
-   name.
+2. The plan's next run is due, and nobody has begun it, or the plan would be newer. We take over under our own name.
 3. Both readings plan our moment. They give it the same name.
 4. The moment ``slot.due - ahead_s`` lies between the oldest run of the history and the plan, and the start
    is not forced. We take that moment's name, so its record decides: the time is done, or it was left out and
@@ -113,8 +111,7 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
 
 def _other_reading(slot: Slot, history: JobHistory) -> tuple[Timetable, float] | None:
     """
-    Return the schedule as the host of the job's plan reads it, and by how many seconds that host's clock is
-    ahead.
+    Return the schedule as the host of the job's plan reads it, and by how many seconds that host's clock is ahead.
 
     Return None if the readings agree, cannot be compared, or make no difference to the slot's name.
     """

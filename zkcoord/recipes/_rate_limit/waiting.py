@@ -120,9 +120,7 @@ class Waiter:
             self._sleep(wakeup, deadline_at)
 
     def _new_wakeup(self) -> OneShotEvent:
-        """
-        Give the call a new wake-up event. Call this before checking what to wait for, so that no wake-up is lost.
-        """
+        """Give the call a new wake-up event. Call this before checking what to wait for, so that no wake-up is lost."""
         wakeup = OneShotEvent()
         self._call.wakeup = wakeup
         return wakeup

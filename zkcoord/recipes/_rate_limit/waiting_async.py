@@ -123,9 +123,7 @@ class AsyncWaiter:
             await self._sleep(wakeup, deadline_at)
 
     def _new_wakeup(self) -> OneShotEvent:
-        """
-        Give the call a new wake-up event. Call this before checking what to wait for, so that no wake-up is lost.
-        """
+        """Give the call a new wake-up event. Call this before checking what to wait for, so that no wake-up is lost."""
         wakeup = OneShotEvent()
         self._call.wakeup = wakeup
         return wakeup
@@ -165,8 +163,7 @@ def _own_copy(error: Exception) -> Exception:
     """
     Return an error that many calls share in a form that one of them may raise.
 
-    Each raise of the same object would add to its traceback. So zkcoord's errors are copied, and others lose
-    theirs.
+    Each raise of the same object would add to its traceback. So zkcoord's errors are copied, and others lose theirs.
     """
     if not isinstance(error, ZkCoordError):
         return error.with_traceback(None)

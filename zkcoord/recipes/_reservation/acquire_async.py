@@ -152,9 +152,7 @@ class AsyncPlaceAcquisition:
         return self._deadline.at_least(self._store.request_timeout_s)
 
     async def _acquire_until_timeout(self) -> int | list[PlaceRecord]:
-        """
-        Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses.
-        """
+        """Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses."""
         # Do not wait at first, since a renewal must not queue.
         result = await self._queue_for_place(0)
         tries = 0
@@ -174,8 +172,7 @@ class AsyncPlaceAcquisition:
 
     async def _continue_while_free(self, result: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
         """
-        Continue past the timeout while `result` shows a free place, so that a free place is never reported as
-        taken.
+        Continue past the timeout while `result` shows a free place, so that a free place is never reported as taken.
 
         Return the token, or the places and pauses that leave no place for this call.
 

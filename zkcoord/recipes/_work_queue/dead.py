@@ -49,9 +49,7 @@ class DeadLetters:
         return sorted(entry for name in names if (entry := parse_item_name(name) or parse_old(name)))
 
     def converted_entries(self, deadline: Deadline) -> list[ItemName]:
-        """
-        Return all dead letters, after creating the queue or converting it from version 1 where that is needed.
-        """
+        """Return all dead letters, after creating the queue or converting it from version 1 where that is needed."""
         self._layout.ensure_for_reading(deadline)
         entries = self.entries(deadline)
         names = (entry.name for entry in entries)
@@ -74,8 +72,7 @@ class DeadLetters:
             that is gone after a lost reply counts as removed.
 
         Raises:
-            ConnectionLostError: the deadline has passed, or the login was refused. Some entries may have been
-                removed.
+            ConnectionLostError: the deadline has passed, or the login was refused. Some entries may have been removed.
         """
         removed: list[ItemName] = []
         maybe_removed: set[ItemName] = set()  # the reply to their transaction was lost
@@ -141,9 +138,7 @@ class DeadLetters:
     def _next_batch(
         self, entries: Sequence[ItemName], data_by_entry: dict[ItemName, bytes]
     ) -> dict[ItemName, bytes]:
-        """
-        Return the first entries that fit into one transaction, with their data: at least one, if there is any.
-        """
+        """Return the first entries that fit into one transaction, with their data: at least one, if there is any."""
         batch: dict[ItemName, bytes] = {}
         size = 0
         for entry in entries:

@@ -84,8 +84,7 @@ class ItemFinder:
         Wait for a free item, and claim it.
 
         Raises:
-            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised
-                instead.
+            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised instead.
         """
         began = clock.now()
         deadline = Deadline(timeout)

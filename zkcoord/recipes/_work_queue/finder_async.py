@@ -109,8 +109,7 @@ class AsyncItemFinder:
         Wait for a free item, and claim it.
 
         Raises:
-            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised
-                instead.
+            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised instead.
         """
         began = clock.now()
         deadline = Deadline(timeout)

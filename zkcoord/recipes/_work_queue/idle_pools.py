@@ -52,8 +52,7 @@ class IdlePoolQueue:
     def __init__(self, layout: QueueLayout, name: str | None, on_turn: Callable[[], None]) -> None:
         self.is_watching = False
         self._path = layout.path
-        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another
-        # recipe's.
+        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another recipe's.
         self._semaphore = ZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
@@ -97,9 +96,7 @@ class IdlePoolQueue:
         self._semaphore.cancel()
 
     def queue_while_idle(self) -> None:
-        """
-        Wait for a permit and watch, whenever a worker is idle, until `stop`. After an error, watch without one.
-        """
+        """Wait for a permit and watch, whenever a worker is idle, until `stop`. After an error, watch without one."""
         hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
             if not self._idle_workers:
@@ -140,9 +137,7 @@ class IdlePoolQueue:
             self.is_watching = False
 
     def _wait_for(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
-        """
-        Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout.
-        """
+        """Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout."""
         deadline = Deadline(timeout_s)
         while True:
             self._changed = Event()

@@ -61,8 +61,7 @@ class AsyncIdlePoolQueue:
     def __init__(self, layout: AsyncQueueLayout, name: str | None, on_turn: Callable[[], None]) -> None:
         self.is_watching = False
         self._path = layout.path
-        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another
-        # recipe's.
+        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another recipe's.
         self._semaphore = AsyncZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
@@ -113,9 +112,7 @@ class AsyncIdlePoolQueue:
             self._semaphore.cancel()
 
     async def queue_while_idle(self) -> None:
-        """
-        Wait for a permit and watch, whenever a worker is idle, until `stop`. After an error, watch without one.
-        """
+        """Wait for a permit and watch, whenever a worker is idle, until `stop`. After an error, watch without one."""
         hide_from_telemetry(self._semaphore.path)  # having nothing to do would look like contention
         while not self._is_stopped:
             if not self._idle_workers:
@@ -163,9 +160,7 @@ class AsyncIdlePoolQueue:
             self.is_watching = False
 
     async def _wait_for(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
-        """
-        Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout.
-        """
+        """Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout."""
         deadline = Deadline(timeout_s)
         while True:
             self._changed = AsyncEvent()

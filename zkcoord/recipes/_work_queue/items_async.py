@@ -107,8 +107,7 @@ class AsyncChildrenCache:
 
     Args:
         wake: called after each change, from any thread.
-        small: up to this many names are listed again after each change. With more, there is a pause between
-            listings.
+        small: up to this many names are listed again after each change. With more, there is a pause between listings.
 
     Attributes:
         done: the names that `pick` skips, since their items are gone or cannot be claimed.

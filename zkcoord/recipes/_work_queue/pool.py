@@ -87,9 +87,7 @@ class ConsumerPool:
             raise self._errors[0]
 
     def _serve(self, function: Callable[[Item], object], count: int) -> None:
-        """
-        Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended.
-        """
+        """Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended."""
         try:
             self._finder.listeners.add(self._on_change)
             self._spawned.append(spawn(self._queue_while_idle))
@@ -114,8 +112,7 @@ class ConsumerPool:
 
     def _stop_with_error(self, error: BaseException) -> None:
         """
-        Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an
-        `Exception`.
+        Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an `Exception`.
         """
         self._errors.append(error)
         self.request_stop()
@@ -255,8 +252,7 @@ class ConsumerPool:
         """
         Claim a free item. If there is none, sleep until it is time to search again, and return None.
 
-        The search waits out outages. Before it gives up, it reads the queue again unless that was done after
-        `began`.
+        The search waits out outages. Before it gives up, it reads the queue again unless that was done after `began`.
         """
         finder = self._finder
         searched_at = clock.wall()

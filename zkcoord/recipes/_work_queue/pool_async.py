@@ -37,8 +37,7 @@ from zkcoord.znodes import DEFAULT_TIMEOUT_S, AsyncEvent, Deadline
 
 log: logging.Logger = logging.getLogger("zkcoord.recipes.work_queue")
 
-#: The range of seconds between two polls of a pool without a permit. It is random, so that pools do not poll
-#: together.
+#: The range of seconds between two polls of a pool without a permit. It is random, so that pools do not poll together.
 POLL_RANGE_S = 3.0, 7.0
 
 #: Seconds between two checks whether the workers have ended.
@@ -108,9 +107,7 @@ class AsyncConsumerPool:
             raise self._errors[0]
 
     async def _serve(self, function: Callable[[AsyncItem], object], count: int) -> None:
-        """
-        Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended.
-        """
+        """Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended."""
         try:
             self._finder.listeners.add(self._on_change)
             self._spawned.append(spawn(self._queue_while_idle))
@@ -135,8 +132,7 @@ class AsyncConsumerPool:
 
     def _stop_with_error(self, error: BaseException) -> None:
         """
-        Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an
-        `Exception`.
+        Stop the pool because of an error. The first such error is raised by `run`, and logged if it is an `Exception`.
         """
         self._errors.append(error)
         self.request_stop()
@@ -289,8 +285,7 @@ class AsyncConsumerPool:
         """
         Claim a free item. If there is none, sleep until it is time to search again, and return None.
 
-        The search waits out outages. Before it gives up, it reads the queue again unless that was done after
-        `began`.
+        The search waits out outages. Before it gives up, it reads the queue again unless that was done after `began`.
         """
         finder = self._finder
         searched_at = clock.wall()

@@ -91,9 +91,7 @@ class AsyncSharedRead:
     async def _wait_for(
         self, first_read: _AsyncPendingRead, own_read: _AsyncPendingRead, deadline: Deadline
     ) -> None:
-        """
-        Wait until `first_read` has ended or seems to hang. Drop it if its own group has waited too long for it.
-        """
+        """Wait until `first_read` has ended or seems to hang. Drop it if its own group has waited too long for it."""
         hung_deadline = first_read.other_groups_deadline
         if first_read.group is own_read.group:
             hung_deadline = first_read.own_group_deadline or Deadline(SAME_GROUP_WAIT_S)

@@ -63,9 +63,7 @@ class IdleMonitor:
             self._is_watched = _start_thread(partial(self._wait, may_block_others, give_up))
 
     def call_later(self, action: Callable[[], object]) -> None:
-        """
-        Call `action` on another thread after `waits.MAX_WAIT_S`, even if the transaction is used, unless it ends.
-        """
+        """Call `action` on another thread after `waits.MAX_WAIT_S`, even if the transaction is used, unless it ends."""
         until = clock.now() + waits.MAX_WAIT_S
         _start_thread(lambda: self._wait_for_end(until) or action())
 

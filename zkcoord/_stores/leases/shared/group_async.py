@@ -46,8 +46,7 @@ class AsyncLeaseGroup:
 
     async def members(self, deadline: Deadline) -> dict[str, tuple[str, int, int]]:
         """
-        Return (data, session, token) for each member, by id. The session is always 0, since only ZooKeeper
-        has any.
+        Return (data, session, token) for each member, by id. The session is always 0, since only ZooKeeper has any.
 
         Raises `QueueConflictError` if a lock or another recipe uses the path.
         """
@@ -73,8 +72,7 @@ class _AsyncGroupPolls(AsyncPolledChanges):
     """
     Polls a group, and yields its members by id.
 
-    It also yields if nothing has changed, since that clears the `problem` that the watch reports after a
-    failed poll.
+    It also yields if nothing has changed, since that clears the `problem` that the watch reports after a failed poll.
     """
 
     def __init__(self, server: LeaseServer, path: str) -> None:

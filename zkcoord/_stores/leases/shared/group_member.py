@@ -71,8 +71,7 @@ class LeaseGroupMember(PersistentEntry):
 
     async def _maintain(self, data: bytes | None, done: asyncio.Future[bool]) -> None:
         """
-        Keep the member listed with `data`, and join again after each loss. If `data` is None, leave the
-        group.
+        Keep the member listed with `data`, and join again after each loss. If `data` is None, leave the group.
 
         `done` gets the first result: True after a join; after leaving, whether it had been a member; or an
         error. The attempts continue after an error, and end when the client is closed or the process exits.
@@ -121,8 +120,7 @@ class LeaseGroupMember(PersistentEntry):
 
     async def _join_or_update(self, text: str) -> AsyncGrant:
         """
-        Join the group with `text` as the data, or change the data if this is a member already. Return the
-        reader.
+        Join the group with `text` as the data, or change the data if this is a member already. Return the reader.
 
         Raises `AlreadyHeldError` if another member has the id.
         """
@@ -148,8 +146,7 @@ class LeaseGroupMember(PersistentEntry):
 
     async def _is_oldest_with_id(self, reader: AsyncGrant) -> bool:
         """
-        Return whether a new reader is the oldest with this id. If two members join with one id, the oldest
-        wins.
+        Return whether a new reader is the oldest with this id. If two members join with one id, the oldest wins.
 
         Polls until the store lists the id, and all older readers have written their ids. Raises the timeout
         error if the reader is lost before that.
@@ -186,8 +183,7 @@ class LeaseGroupMember(PersistentEntry):
 
     async def _set_reader(self, text: str | None, token: int = 0) -> None:
         """
-        Replace the reader by a new one with `text` as its data; if `text` is None, only release the old
-        reader.
+        Replace the reader by a new one with `text` as its data; if `text` is None, only release the old reader.
 
         `token` is the member's token, or 0 to join anew. The change continues if this task is cancelled, and
         the next change waits for it, so that no reader is left behind.
@@ -220,8 +216,7 @@ class LeaseGroupMember(PersistentEntry):
                 self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)
                 self._token = token or self._reader.token
             if old_reader is not None and not await old_reader.release():
-                # The old reader's lease has expired or was broken, so another member may have got the id in
-                # between.
+                # The old reader's lease has expired or was broken, so another member may have got the id in between.
                 self._has_joined = False
         except ZkCoordError as error:
             return error

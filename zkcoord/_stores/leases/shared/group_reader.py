@@ -5,13 +5,11 @@ A *member* is a process that has joined the group, with an id and a text of data
 a holder of the read side of the read/write lock at the group's path. The store has one list of that lock's
 holders and waiters, and apart from it a *description* of each, with the fields ``owner`` and ``label``.
 
-A reader's ``owner`` names the member, and its ``label`` is the member's data. Neither ever changes: a member
-with new data adds a reader, and then removes the old one. So a poll reads the list each time, but each
-description only once.
+A reader's ``owner`` names the member, and its ``label`` is the member's data. Neither ever changes: a member with new
+data adds a reader, and then removes the old one. So a poll reads the list each time, but each description only once.
 
-Each reader gets a *token*, which is larger for later readers. A member's token is that of its first reader,
-and its later readers name that token in their ``owner``. Of two members with one id, the one with the smaller
-token counts.
+Each reader gets a *token*, which is larger for later readers. A member's token is that of its first reader, and its
+later readers name that token in their ``owner``. Of two members with one id, the one with the smaller token counts.
 """
 
 import math

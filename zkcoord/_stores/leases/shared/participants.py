@@ -1,20 +1,17 @@
 """
-`Participants`: parses the holders and waiters of a semaphore or read/write lock, and decides who may hold it.
-No I/O.
+`Participants`: parses the holders and waiters of a semaphore or read/write lock, and decides who may hold it. No I/O.
 
 Redis and SQL store them as one text, the *participant list*, in one of these forms:
 
     {"v":1,"label":"semaphore","permits":3,"kept":false,"members":"ENTRY;ENTRY;"}
     {"v":1,"label":"read/write lock","members":"ENTRY;ENTRY;"}
 
-The list is JSON with a label, so that clients that take it for the holder of a plain lock show what it is.
-Its *header* is all before the first entry. An entry has the fields of `Participant`, with spaces between
-them.
+The list is JSON with a label, so that clients that take it for the holder of a plain lock show what it is. Its *header*
+is all before the first entry. An entry has the fields of `Participant`, with spaces between them.
 
-A *member* is one holder or waiter, and its *owner* is its unique id. Its `Rule` says whom it waits for: the
-rule's *weight* is a number of permits, or 0 in a read/write lock; its *marker* names its kind, such as
-reader; and its *blockers* are the markers that it must wait for. A semaphore's *limit* is the number of
-permits that it has.
+A *member* is one holder or waiter, and its *owner* is its unique id. Its `Rule` says whom it waits for: the rule's
+*weight* is a number of permits, or 0 in a read/write lock; its *marker* names its kind, such as reader; and its
+*blockers* are the markers that it must wait for. A semaphore's *limit* is the number of permits that it has.
 """
 
 import json
@@ -36,8 +33,7 @@ from zkcoord._stores.leases.participant_backend import (
 )
 from zkcoord.errors import QueueConflictError, ZkCoordError
 
-#: The state of a new entry. Such a member may be a waiter or a holder, since a free permit takes only one
-#: request.
+#: The state of a new entry. Such a member may be a waiter or a holder, since a free permit takes only one request.
 JOINED = "j"
 #: The state of a member that is known to hold the lock.
 HOLDS = "h"
@@ -48,8 +44,7 @@ BROKEN = "b"
 #: stays for at most this many µs.
 _EXPIRED_WAITER_GRACE_US = 60_000_000
 
-#: The maximum number of different weights in a `CapacityCondition`. In SQL, each weight makes the statement
-#: longer.
+#: The maximum number of different weights in a `CapacityCondition`. In SQL, each weight makes the statement longer.
 _MAX_WEIGHTS = 16
 
 #: Parts of the header.
@@ -67,11 +62,9 @@ class Participant(NamedTuple):
     demand: str  # "r" to read, "w" to write, or a number of permits
     state: str  # `JOINED`, `HOLDS`, or `BROKEN` with a time
     serial: int  # counts the member's writes, so that it recognises its last write
-    # The fencing token. In an entry that is about to be written, `TOKEN_PLACEHOLDER` has the store fill in a
-    # new one.
+    # The fencing token. In an entry that is about to be written, `TOKEN_PLACEHOLDER` has the store fill in a new one.
     token: int | str
-    # The expiry by the store's clock. In an entry that is about to be written, it may be
-    # `EXPIRY_PLACEHOLDER`.
+    # The expiry by the store's clock. In an entry that is about to be written, it may be `EXPIRY_PLACEHOLDER`.
     expires_at_us: int | str
 
     @property
@@ -155,8 +148,7 @@ class Participants:
     What one request has found at a path: a participant list, another kind of lock, or nothing.
 
     Attributes:
-        snapshot: the store's reply. Its `owner` is `SHARED_OWNER` for a participant list, and empty for a
-            free path.
+        snapshot: the store's reply. Its `owner` is `SHARED_OWNER` for a participant list, and empty for a free path.
         is_readable: whether the path has a participant list in a format that this release can read.
         limit: the semaphore's limit; None if this is no semaphore.
         has_persistent_limit: whether `resize` has set the limit, which then outlasts the last member.
@@ -269,8 +261,7 @@ class Participants:
         """
         Return the error if a member with this rule can never be granted here; else None.
 
-        The reason is another kind of lock, or a limit that is unknown, smaller than the weight, or not the
-        rule's.
+        The reason is another kind of lock, or a limit that is unknown, smaller than the weight, or not the rule's.
         """
         if (error := self.conflict_error(rule)) or not rule.weight:
             return error
@@ -291,8 +282,7 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
     entry with a known weight gets the difference back. A member whose weight is not in `seen` costs the whole
     limit, so the store refuses the join, and its reply shows that weight.
 
-    `seen` is the list from the last reply, in which the member would have been granted; None before the first
-    reply.
+    `seen` is the list from the last reply, in which the member would have been granted; None before the first reply.
     """
     if not rule.weight:
         condition = CapacityCondition({";" if demand_of(rule) == "w" else " w ": 1}, int(is_upgrade))

@@ -1,12 +1,10 @@
 """
-`Participation`: one member of a semaphore or read/write lock on Redis or SQL, from joining the queue to
-leaving it.
+`Participation`: one member of a semaphore or read/write lock on Redis or SQL, from joining the queue to leaving it.
 
-A *member* is one holder or waiter. The store keeps all members of a path in one text, the *participant list*,
-oldest first. A member's *entry* there has its id (called ``owner``), its demand ("r", "w" or a number of
-permits), its state (`JOINED`, `HOLDS` or broken by an operator), a serial number, a fencing token and an
-expiry. A holder's entry lasts for a *lease*, and a waiter's only for a few seconds; both must be written
-again before they expire.
+A *member* is one holder or waiter. The store keeps all members of a path in one text, the *participant list*, oldest
+first. A member's *entry* there has its id (called ``owner``), its demand ("r", "w" or a number of permits), its state
+(`JOINED`, `HOLDS` or broken by an operator), a serial number, a fencing token and an expiry. A holder's entry lasts for
+a *lease*, and a waiter's only for a few seconds; both must be written again before they expire.
 
 The store only appends and replaces entries, and replies with the whole list. The client reads from that list
 whether it holds the lock. The *paired* member is the same caller's member on the other side of a read/write
@@ -77,8 +75,7 @@ def _always() -> bool:
 
 class Participation:
     """
-    Acquires, renews and releases one member. It implements `LeaseOperations`, but ignores their `name` and
-    `owner`.
+    Acquires, renews and releases one member. It implements `LeaseOperations`, but ignores their `name` and `owner`.
 
     Each write replaces the member's entry as it was last seen, and gives it a new serial number. So a write
     that arrives late does nothing, and the member knows from which write its lease counts.
@@ -90,8 +87,7 @@ class Participation:
     Attributes:
         paired_owner: the id of the paired member; empty if there is none.
         notified_token: the token with which a release has notified this member; 0 if none has.
-        needs_holder_description: whether a `QueuedReply` needs the holder's description, which takes a
-            request.
+        needs_holder_description: whether a `QueuedReply` needs the holder's description, which takes a request.
     """
 
     paired_owner = ""
@@ -122,8 +118,7 @@ class Participation:
         is_wanted: Callable[[], bool] = _always,
     ) -> int | BusyReply:
         """
-        Join the queue or stay in it. Return the fencing token if this member now holds the lock, else the
-        reason.
+        Join the queue or stay in it. Return the fencing token if this member now holds the lock, else the reason.
 
         `data` is the member's description. Without `waits`, the acquire is non-blocking. With it, the store
         keeps the waiter's entry for ``waiter_entry.ttl_s``. `is_wanted` returns False once this call is superseded.
@@ -145,20 +140,17 @@ class Participation:
         self, connection: object, lease_s: float, waiter_ttl_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
         """
-        Send requests until the list shows this member as a holder or as a waiter. Return its token, or why it
-        has none.
+        Send requests until the list shows this member as a holder or as a waiter. Return its token, or why it has none.
 
-        `waiter_ttl_s` is how long a waiter's entry lasts. It is 0 for a non-blocking acquire, which joins
-        only a list in which it would be granted. So if that fails, it writes nothing, and keeps nobody else
-        out.
+        `waiter_ttl_s` is how long a waiter's entry lasts. It is 0 for a non-blocking acquire, which joins only a list
+        in which it would be granted. So if that fails, it writes nothing, and keeps nobody else out.
         """
         is_non_blocking = not waiter_ttl_s
         notified_token, self.notified_token = self.notified_token, 0
         own_entry = self._seen and self._seen.find(self._owner)
         if not is_wanted():
             raise _SupersededError
-        # The serial number of the last write in this call that has requested a whole lease; 0 if there was
-        # none.
+        # The serial number of the last write in this call that has requested a whole lease; 0 if there was none.
         lease_serial = 0
         if not own_entry:
             participants, lease_serial = self._join(
@@ -197,9 +189,8 @@ class Participation:
             elif own_entry.is_broken:  # an operator has ended the member before it knew of its grant
                 participants = self._stored.remove(connection, participants, [own_entry])
             elif participants.may_hold(own_entry, ignored_owner=self.paired_owner):
-                # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join,
-                # while the path was free, may be older than that of a writer that has come and gone
-                # meanwhile.
+                # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join, while the
+                # path was free, may be older than that of a writer that has come and gone meanwhile.
                 if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._demand != "w"):
                     self._token = int(own_entry.token)
                     return self._token
@@ -217,8 +208,7 @@ class Participation:
                 # The waiter's entry expires about when it should, so it needs no write.
                 return self._queued_reply(connection, participants, own_entry, waits=True)
             else:
-                # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole
-                # lease.
+                # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole lease.
                 participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         return BusyReply(WAITER_REFRESH_S)
 
@@ -226,8 +216,7 @@ class Participation:
         self, connection: object, lease_s: float, is_wanted: Callable[[], bool]
     ) -> int | BusyReply:
         """
-        Acquire the read side while the paired member holds the write side. Return the token, or why there is
-        none.
+        Acquire the read side while the paired member holds the write side. Return the token, or why there is none.
 
         The reader's entry is inserted right behind the writer's, with the same token, so that no other writer
         gets in between.
@@ -271,11 +260,9 @@ class Participation:
         self, connection: object, lease_s: float, seen: Participants | None, *, is_non_blocking: bool
     ) -> tuple[Participants, int]:
         """
-        Request that this member's entry be appended, with a whole lease. Return the new list and the entry's
-        serial.
+        Request that this member's entry be appended, with a whole lease. Return the new list and the entry's serial.
 
-        The store may have refused the entry. `seen` is the list from the previous reply in this call, if
-        there was any.
+        The store may have refused the entry. `seen` is the list from the previous reply in this call, if there was any.
         """
         serial = next(self._serials)
         self._written_at = clock.now()
@@ -297,8 +284,7 @@ class Participation:
         self, connection: object, own_entry: Participant, state: str, ttl_s: float
     ) -> tuple[Participants, int]:
         """
-        Rewrite this member's entry with `state`, to expire in `ttl_s`. Return the new list and the write's
-        serial.
+        Rewrite this member's entry with `state`, to expire in `ttl_s`. Return the new list and the write's serial.
 
         The store changes nothing if the entry is no longer `own_entry`.
         """
@@ -310,8 +296,7 @@ class Participation:
 
     def _edit(self, new: Participant, old: Participant) -> tuple[ParticipantEdit, int]:
         """
-        Return the edit that replaces `old` by `new`, with a new expiry and the next serial number; and that
-        number.
+        Return the edit that replaces `old` by `new`, with a new expiry and the next serial number; and that number.
         """
         serial = next(self._serials)
         return ParticipantEdit(
@@ -385,8 +370,7 @@ class Participation:
 
     def _leave(self, connection: object, is_wanted: Callable[[], bool]) -> bool:
         """
-        Remove this member's entry, and notify the waiters that may then hold the lock. Return whether it was
-        removed.
+        Remove this member's entry, and notify the waiters that may then hold the lock. Return whether it was removed.
 
         A member that an operator has broken stays until its lease expires, like the holder of a plain lock.
         """
@@ -420,13 +404,11 @@ def renew_participants(connection: object, members: Sequence[Participation], lea
         edits = []
         for member in members:
             stored_entry = entries.get(member._owner)
-            # An entry with another token comes from a join that has arrived late, after the holder was
-            # removed.
+            # An entry with another token comes from a join that has arrived late, after the holder was removed.
             if stored_entry is None or stored_entry.is_broken or stored_entry.token != member._token:
                 continue
             member._seen = participants
-            # True if the entry shows this call's write, or that of a later renewal. False before this call
-            # has written.
+            # True if the entry shows this call's write, or that of a later renewal. False before this call has written.
             if stored_entry.serial >= written_serials.get(member, stored_entry.serial + 1):
                 renewed.add(stored_entry.owner)
             else:

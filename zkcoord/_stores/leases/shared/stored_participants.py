@@ -1,12 +1,10 @@
 """
-`StoredParticipants`: reads and changes the holders and waiters of a semaphore or read/write lock on Redis or
-SQL.
+`StoredParticipants`: reads and changes the holders and waiters of a semaphore or read/write lock on Redis or SQL.
 
-The store keeps them in one text, the *participant list*. Each holder or waiter is a *member*, with an entry
-in the list that expires unless it is written again. A member's ``owner`` is its id, and its description is
-stored apart from the list. An *edit* replaces a part of the text if that part is still there. A semaphore's
-*limit* is its number of permits; a *persistent* limit was set by `resize`, and stays in the store without
-members.
+The store keeps them in one text, the *participant list*. Each holder or waiter is a *member*, with an entry in the list
+that expires unless it is written again. A member's ``owner`` is its id, and its description is stored apart from the
+list. An *edit* replaces a part of the text if that part is still there. A semaphore's *limit* is its number of permits;
+a *persistent* limit was set by `resize`, and stays in the store without members.
 
 Each method is made of requests to the store's `ParticipantBackend`, and is safe to repeat.
 """
@@ -50,8 +48,7 @@ PERSISTENT_LIMIT_TTL_US = 400 * 86_400 * 1_000_000
 
 log: EventLog = get_logger("lease")
 
-#: The persistent limits that this process has seen, by store and path. They outlast lock objects and
-#: connections.
+#: The persistent limits that this process has seen, by store and path. They outlast lock objects and connections.
 _limits = SeenLimits()
 
 
@@ -120,8 +117,7 @@ class StoredParticipants:
         notified: Mapping[str, int] = NO_NOTIFICATIONS,
     ) -> Participants:
         """
-        Send one or more edits in their order, in as many requests as the store needs. Return the list
-        afterwards.
+        Send one or more edits in their order, in as many requests as the store needs. Return the list afterwards.
 
         New expiries are `span_us` from now. `notified` has tokens by the ids of waiters. These are notified
         with the last request, if that changes the list.
@@ -137,13 +133,11 @@ class StoredParticipants:
 
     def remove(self, connection: object, seen: Participants, gone: Sequence[Participant]) -> Participants:
         """
-        Remove members of the list `seen`, and notify the waiters that may then hold the lock. Return the new
-        list.
+        Remove members of the list `seen`, and notify the waiters that may then hold the lock. Return the new list.
 
-        A member is removed only if its entry is still as it was seen. So an expired member that has been
-        renewed meanwhile stays, and a member that is removed cannot be renewed. Thus nobody is granted
-        instead of a member that believes that it holds the lock. The list is deleted with its last member,
-        unless it has a persistent limit.
+        A member is removed only if its entry is still as it was seen. So an expired member that has been renewed
+        meanwhile stays, and a member that is removed cannot be renewed. Thus nobody is granted instead of a member that
+        believes that it holds the lock. The list is deleted with its last member, unless it has a persistent limit.
         """
         owners = [member.owner for member in gone]
         free_path = ParticipantsSnapshot(is_changed=True)
@@ -159,8 +153,7 @@ class StoredParticipants:
             *takewhile(lambda owner: owner not in owners, (member.owner for member in seen.members))
         }
         remaining = [member for member in seen.members if member.owner not in owners]
-        # The notifications that can be foreseen go with the edits. This process's waiters are woken
-        # afterwards.
+        # The notifications that can be foreseen go with the edits. This process's waiters are woken afterwards.
         notified = {
             owner: token
             for owner, token in _newly_granted(gone, remaining, seen.limit, owners_ahead)
@@ -220,8 +213,7 @@ class StoredParticipants:
                 self._notify(connection, _newly_granted((), participants.members, participants.limit, ()))
                 return None
             else:
-                # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as
-                # waiters.
+                # Mark the holders above a smaller limit with `HOLDS`. Otherwise they would be listed as waiters.
                 granted_before = [*granted_participants(participants.members, participants.limit)]
                 granted_after = [*granted_participants(participants.members, limit)]
                 above_new_limit = granted_before[len(granted_after) :]
@@ -234,8 +226,7 @@ class StoredParticipants:
 
     def restore_limit(self, connection: object, participants: Participants) -> Participants:
         """
-        If the path is free, but this process has seen a persistent limit there, store that again. Return the
-        list.
+        If the path is free, but this process has seen a persistent limit there, store that again. Return the list.
         """
         if participants.snapshot.owner or not (limit := _limits.get(self._limit_key)):
             return participants
@@ -273,8 +264,7 @@ class StoredParticipants:
 
     def break_hold(self, connection: object, token: int, at_ms: int) -> bool:
         """
-        Mark the holder with this token as broken by an operator at `at_ms`. Return False if there is no such
-        holder.
+        Mark the holder with this token as broken by an operator at `at_ms`. Return False if there is no such holder.
 
         Its entry keeps its expiry. A writer that also holds the read side has two members with this token.
         """
@@ -324,8 +314,7 @@ def _newly_granted(
     gone: Sequence[Participant], members: list[Participant], limit: int | None, skipped: Container[str]
 ) -> Iterator[tuple[str, int]]:
     """
-    Yield (id, token) of the waiters to notify: the `members` that may hold the lock only now that `gone` have
-    left.
+    Yield (id, token) of the waiters to notify: the `members` that may hold the lock only now that `gone` have left.
 
     If `gone` is empty, as after a resize, these are all members that may hold the lock and are not marked as
     holders. The ids in `skipped` are left out.

@@ -78,8 +78,7 @@ def error_for(
     acquire: ZkAcquire, outcome: m.Failure, coordinator: Coordinator, waited_s: float
 ) -> ZkCoordError:
     """
-    Return the error to raise for an acquire that has ended with `outcome` after `waited_s` seconds, without
-    the lock.
+    Return the error to raise for an acquire that has ended with `outcome` after `waited_s` seconds, without the lock.
     """
     spec = acquire.spec
     match outcome:

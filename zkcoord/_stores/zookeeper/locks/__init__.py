@@ -1,6 +1,5 @@
 """
-`ZkLock` and ZooKeeper's other locks. Begin with `queue_lock`, their base class, which starts an acquire on a
-session.
+`ZkLock` and ZooKeeper's other locks. Begin with `queue_lock`, their base class, which starts an acquire on a session.
 
 - `locks` and `semaphore` have the public classes, and `specs` and `other_clients` check their arguments.
 - `grant` is what an acquire returns, and `linger` a grant that keeps the lock after its release.

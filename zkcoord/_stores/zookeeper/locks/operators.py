@@ -35,9 +35,8 @@ def request_release(
     Curator's ``Revoker``. Only the version that was read is deleted, so that the log shows the last data. The
     action is logged, and recorded as an event for ``zkcoord history``.
 
-    `is_last` is False if the caller continues with further holders. The event of a reader or of a semaphore's
-    holder then names no successor: the others still hold the lock, and a search for each would list the whole
-    queue again.
+    `is_last` is False if the caller continues with further holders. The event of a reader or of a semaphore's holder
+    then names no successor: the others still hold the lock, and a search for each would list the whole queue again.
     """
     path = f"{holder.path}/{holder.name}"
     deadline = Deadline.of(timeout)

@@ -5,8 +5,7 @@ A *reservation* at PATH gives named holders *places*, which outlive their proces
 *records*, the places and the pauses, are znodes right below PATH. Callers wait in the queue of an ordinary
 lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a place.
 
-Expiry is judged by the server's clock. On ZooKeeper only a write shows that clock, as the ``mtime`` of a
-znode.
+Expiry is judged by the server's clock. On ZooKeeper only a write shows that clock, as the ``mtime`` of a znode.
 """
 
 import random
@@ -92,9 +91,7 @@ class AsyncZkReservationStore(AsyncZkStore):
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
     async def _read_records_at(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
-        """
-        Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests.
-        """
+        """Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests."""
         batches = await znodes.read_all(data_requests(paths), self._client, _remaining_deadline(deadline))
         records = {}
         for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
@@ -143,9 +140,7 @@ class AsyncZkReservationStore(AsyncZkStore):
         return AsyncZkStore(self.driver, self._client, lock_path)
 
     async def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
-        """
-        Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
-        """
+        """Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None."""
         head = next(iter(ordered_members(await self.children(self._path, deadline))), None)
         (head_record,) = await self.read([join(self._path, head)], deadline) if head else [None]
         return head if head_record and has_holder_name(holder, head_record.data) else None

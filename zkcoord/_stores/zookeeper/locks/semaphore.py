@@ -2,10 +2,9 @@
 """
 `ZkSemaphore`: a limited number of holders at a time, for threads.
 
-The *limit* is the number of permits, and is stored in the data of the semaphore's znode. Each holder or
-waiter is a child of that znode. A lock's *spec* has its path and options. The spec's *rule* has the limit
-that the caller expects, and the *weight*: how many permits one acquire takes. Each session remembers the
-limits that it has seen.
+The *limit* is the number of permits, and is stored in the data of the semaphore's znode. Each holder or waiter is a
+child of that znode. A lock's *spec* has its path and options. The spec's *rule* has the limit that the caller expects,
+and the *weight*: how many permits one acquire takes. Each session remembers the limits that it has seen.
 """
 
 import copy
@@ -182,8 +181,7 @@ class ZkSemaphore(QueueLock):
         self, timeout_s: float | None, new_grants: list[ZkGrant], *, is_upgrade: bool = False
     ) -> ZkGrant:
         """
-        Acquire the permits, and return the grant, which is also appended to `new_grants`. `timeout_s` is the
-        timeout.
+        Acquire the permits, and return the grant, which is also appended to `new_grants`. `timeout_s` is the timeout.
 
         If the server has lost the limit and this client remembers it, restore the limit, and acquire again.
         """
@@ -210,8 +208,7 @@ class ZkSemaphore(QueueLock):
         """
         Try once to store a first limit. Raise `ConfigError` if the path has children that are not a semaphore's.
 
-        This runs a non-blocking acquire, since an acquire stores the limit with the right kind of znode and
-        ACL.
+        This runs a non-blocking acquire, since an acquire stores the limit with the right kind of znode and ACL.
         """
         children = znodes.children(self.path, client=self._coordinator(), timeout=deadline) or []
         if foreign_children := [

@@ -1,14 +1,11 @@
 """
 ZooKeeper's lock recipe, as the state machine of one acquire.
 
-1. Create an ephemeral sequential znode, the *member*, under the lock's path, and list its siblings
-   (`_create`).
+1. Create an ephemeral sequential znode, the *member*, under the lock's path, and list its siblings (`_create`).
 2. If no member is ahead, the lock is granted (`_listed`, and `decide` in `queue.py`).
-3. Otherwise watch only the nearest member ahead (`_advance`), and decide again when it goes
-   (`_decide_again`).
+3. Otherwise watch only the nearest member ahead (`_advance`), and decide again when it goes (`_decide_again`).
 
-A release deletes the member, and so does the end of its session. The rest is recovery and other kinds of
-lock.
+A release deletes the member, and so does the end of its session. The rest is recovery and other kinds of lock.
 
 A *queue* is the members in one directory, with the `Rule` that says which of them block a new member. A plain
 lock joins one queue, and a multi-lock joins several at once. Events and commands name a queue by its index. A
@@ -27,8 +24,7 @@ commands in order, and report the results as events.
     any ──Connected with another session, or own member gone──► CREATING with a new name
     any ──Stop──► ENDED; `Abandon` has the members deleted
 
-A *paired node* is a member that the same owner already holds on the same path, on the other side of a
-read/write lock:
+A *paired node* is a member that the same owner already holds on the same path, on the other side of a read/write lock:
 
 * A writer that also takes the read lock creates a read member with the number of its write member, as Curator
   5.5 does. The read member is granted if the write member still exists.
@@ -40,13 +36,11 @@ A try withdraws its member in a transaction which checks that the members ahead 
 gone, it lists again, and may be granted. So the first member of a queue always becomes a holder, and tries
 that fail cannot keep each other out of a free lock.
 
-A *heavy* try is a try for a write lock, several permits or several paths. It can fail while a lighter try
-would succeed, and its members would make that try fail too. So it lists first, and creates no member if the
-holders block it.
+A *heavy* try is a try for a write lock, several permits or several paths. It can fail while a lighter try would
+succeed, and its members would make that try fail too. So it lists first, and creates no member if the holders block it.
 
-A semaphore's *limit* is its number of permits, which is stored in its directory's data. Its waiters may
-*notify* the waiter behind them when they are granted, by a write to their own member; `semaphore_watches.py`
-has the scheme.
+A semaphore's *limit* is its number of permits, which is stored in its directory's data. Its waiters may *notify* the
+waiter behind them when they are granted, by a write to their own member; `semaphore_watches.py` has the scheme.
 
 Three rules keep the machine small:
 
@@ -54,9 +48,8 @@ Three rules keep the machine small:
   starts recovery.
 * A watch event is only a hint: the children are listed again, and only a list leads to a grant. See `is_next`
   for the one exception.
-* Each attempt to create members has a unique *prefix*, which begins the member's name. Late replies to an
-  earlier attempt are recognised by it and dropped, and a member whose create got no reply can be found by it
-  and deleted.
+* Each attempt to create members has a unique *prefix*, which begins the member's name. Late replies to an earlier
+  attempt are recognised by it and dropped, and a member whose create got no reply can be found by it and deleted.
 """
 
 from collections.abc import Callable, Sequence
@@ -128,10 +121,9 @@ class Contender:
         is_heavy: the acquire is a heavy try, which lists first and creates no member if the holders block it.
         paired_node: the member that the same owner already holds on the other side of a read/write lock.
         is_paired_read: the new member is a read member that takes the number of `paired_node`.
-        is_next: when the only member ahead, or a holder, is deleted, treat this as the grant, without another
-            list. This is safe because numbers only grow, so no other member can get in between. Only for a
-            single exclusive queue; the caller must also watch the acquire's own member, and report
-            `OwnMemberGone`.
+        is_next: when the only member ahead, or a holder, is deleted, treat this as the grant, without another list.
+            This is safe because numbers only grow, so no other member can get in between. Only for a single exclusive
+            queue; the caller must also watch the acquire's own member, and report `OwnMemberGone`.
 
     Attributes:
         position: how many blocking members were ahead at the last decision; None before the first.
@@ -158,8 +150,7 @@ class Contender:
         self._new_uuid = new_uuid
         self._is_try = is_try
         self._is_heavy = is_heavy
-        # Whether a try of this lock has just failed, so that any blocking holder ends this try before a
-        # create.
+        # Whether a try of this lock has just failed, so that any blocking holder ends this try before a create.
         self._is_repeated = False
         self._paired_node = paired_node
         # The sequence number that a paired read member copies from the write member; else empty.
@@ -167,8 +158,7 @@ class Contender:
         self._is_next = is_next
         self._session = 0  # the id of the current session
         self._prefix = ""  # of the current attempt's member in the first queue; empty before the first create
-        # An ordered set of the watches, as (queue index, member name). An empty name is a semaphore's
-        # directory.
+        # An ordered set of the watches, as (queue index, member name). An empty name is a semaphore's directory.
         self._watching: dict[tuple[int, str], None] = {}
         self._watch_plan = SemaphoreWatchPlan()
         self._withdrawal_count = 0  # how many conditional deletes this try has sent
@@ -282,8 +272,7 @@ class Contender:
         """
         Handle a new connection, whose session has the id `session`: resume what the lost connection interrupted.
 
-        If the session is another one than before, the members are gone, and the acquire joins the queues
-        again.
+        If the session is another one than before, the members are gone, and the acquire joins the queues again.
         """
         assert self.phase is not Phase.ENDED  # `handle` returns before
         is_same_session = session == self._session
@@ -371,8 +360,7 @@ class Contender:
         """
         Handle the list of one queue's children. In the phase QUEUED, decide by it whether the member is granted.
 
-        For a semaphore, first check the limit that was read with the list, or have it stored if there is
-        none.
+        For a semaphore, first check the limit that was read with the list, or have it stored if there is none.
         """
         if event.prefix != self._prefix:
             return []
@@ -493,9 +481,7 @@ class Contender:
         return [m.ListChildren(self._prefix, event.queue_index)]
 
     def _fired(self, event: m.WatchFired) -> list[m.Command]:
-        """
-        Handle a watch that has fired: a member ahead was written or deleted, or a semaphore's directory changed.
-        """
+        """Handle a watch that has fired: a member ahead was written or deleted, or a semaphore's directory changed."""
         is_written = not event.is_deleted and event.name and (event.queue_index, event.name) in self._watching
         if is_written and self._watch_plan.decision is None:
             return [m.Watch(event.queue_index, event.name)]  # only its data changed
@@ -508,8 +494,7 @@ class Contender:
         """
         Handle the end of the watched member `name` in the queue `index`; with an empty name, a new limit.
 
-        This usually lists the queue again. `was_held` says that the deleted member is known to have been a
-        holder.
+        This usually lists the queue again. `was_held` says that the deleted member is known to have been a holder.
         """
         if (index, name) not in self._watching:
             return []
@@ -543,9 +528,7 @@ class Contender:
         return stat_reads
 
     def _confirmed(self, event: m.DeadlineConfirmed) -> list[m.Command]:
-        """
-        End as granted, since the session has enough time left. A paired read gets the token of the write member.
-        """
+        """End as granted, since the session has enough time left. A paired read gets the token of the write member."""
         if event.prefix != self._prefix or self.phase is not Phase.CONFIRMING:
             return []
         self.phase = Phase.ENDED
@@ -600,8 +583,7 @@ class Contender:
 
         If all are `Granted`, remove the watches, and have the session's deadline confirmed.
         """
-        # Replies come in the order of the queues. A search from the front would pass all earlier queues for
-        # each reply.
+        # Replies come in the order of the queues. A search from the front would pass all earlier queues for each reply.
         for queue in reversed(self._queues):
             if queue.decision is None or not queue.has_stat:
                 return []

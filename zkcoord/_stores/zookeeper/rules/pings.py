@@ -1,7 +1,6 @@
 """Decides when to ping a ZooKeeper server that does not reply, and when to leave it for another connection."""
 
-#: Bytes count as still arriving while their gaps are shorter than this, in seconds: about one retransmission
-#: of TCP.
+#: Bytes count as still arriving while their gaps are shorter than this, in seconds: about one retransmission of TCP.
 _MAX_BYTE_GAP_S = 0.25
 
 

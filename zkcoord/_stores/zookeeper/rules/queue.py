@@ -1,16 +1,14 @@
 """
 Decides from the children of a lock's directory whether a member is granted, or which member it has to wait for.
 
-A *member* is the znode of one holder or waiter. Its name ends in a *marker*, which shows its kind, such as
-``lock-`` or ``__READ__``, and a ten-digit sequence number, which orders the queue. A member's `Rule` has its
-own marker, the markers of the members that it must wait for (its *blockers*), and all markers that may share
-the directory (its *peers*). For a semaphore, the rule's *weight* is how many permits the member takes, and
-the *limit* is how many permits there are. Other locks have the weight 0. `me` is the name of the member for
-which a function decides.
+A *member* is the znode of one holder or waiter. Its name ends in a *marker*, which shows its kind, such as ``lock-`` or
+``__READ__``, and a ten-digit sequence number, which orders the queue. A member's `Rule` has its own marker, the markers
+of the members that it must wait for (its *blockers*), and all markers that may share the directory (its *peers*). For a
+semaphore, the rule's *weight* is how many permits the member takes, and the *limit* is how many permits there are.
+Other locks have the weight 0. `me` is the name of the member for which a function decides.
 
-A member watches only the *nearest* blocker ahead. It cannot be granted while that blocker exists, and a
-release wakes only one waiter. ZooKeeper's lock recipe and Curator's ``StandardLockInternalsDriver`` do the
-same.
+A member watches only the *nearest* blocker ahead. It cannot be granted while that blocker exists, and a release wakes
+only one waiter. ZooKeeper's lock recipe and Curator's ``StandardLockInternalsDriver`` do the same.
 
 Curator sorts *all* children by the text after the last marker, or by the whole name. If it would sort some
 child in a different order than this module, or if a child belongs to another library, both could grant the
@@ -44,8 +42,7 @@ class Blocked:
         name: the member to watch: the nearest blocker ahead.
         head: the first blocker in the queue, which may be the same.
         position: how many blockers are ahead, at least 1.
-        also_watch: more members to watch, for a semaphore. No grant is possible while all of them and `name`
-            exist.
+        also_watch: more members to watch, for a semaphore. No grant is possible while all of them and `name` exist.
         waiters: how many of a semaphore's members ahead are waiting themselves.
         oldest: for a semaphore, the oldest members that together leave too few permits.
     """
@@ -103,9 +100,7 @@ class PathQueue:
         return self.node is not None and self.node.czxid != 0
 
     def exhausted_outcome(self) -> Outcome | None:
-        """
-        Return `SequenceExhausted` if the member's number is too near the end of the server's counter, else None.
-        """
+        """Return `SequenceExhausted` if the member's number is too near the end of the server's counter, else None."""
         number = self.member_name.removeprefix(self.prefix)
         sequence = int(number) if len(number) >= SEQUENCE_DIGITS else -1  # no server writes fewer
         # Negative numbers mean that the counter has overflowed.
@@ -113,9 +108,7 @@ class PathQueue:
         return None if is_usable else SequenceExhausted(self.directory, sequence)
 
     def bad_limit_outcome(self, recorded: int | None) -> Outcome | None:
-        """
-        Return `BadLimit` if the limit on the server is missing, is not the caller's, or is too small; else None.
-        """
+        """Return `BadLimit` if the limit on the server is missing, is not the caller's, or is too small; else None."""
         callers_limit = self.rule.limit
         if not recorded or recorded < self.rule.weight or callers_limit not in (None, recorded):
             return BadLimit(self.directory, recorded)
@@ -150,9 +143,8 @@ class PathQueue:
         """
         Return the decision for this queue's member, by a list of the directory's children.
 
-        `paired_node` is a member that the same owner holds on the other side of this read/write lock, and
-        must be in the list. It never blocks. With `is_paired_read` it is the write member, so the read member
-        is granted.
+        `paired_node` is a member that the same owner holds on the other side of this read/write lock, and must be in
+        the list. It never blocks. With `is_paired_read` it is the write member, so the read member is granted.
         """
         if self.rule.weight:
             assert self.limit is not None
@@ -287,9 +279,7 @@ def free_permits(children: Iterable[str], limit: int) -> int:
 
 
 def is_busy(children: Iterable[str], rule: Rule) -> bool:
-    """
-    Return whether a holder blocks members of this rule, so that a non-blocking acquire can fail without a create.
-    """
+    """Return whether a holder blocks members of this rule, so that a non-blocking acquire can fail without a create."""
     # Only the oldest member counts, since a blocker behind it may be a non-blocking acquire that is about to
     # fail. A writer that also reads has two members with one number.
     markers = [(name[-SEQUENCE_DIGITS:], marker) for name in children if (marker := _marker(name, rule))]

@@ -69,8 +69,7 @@ class QueueCache:
         """
         Append the session's members `mine`, which are in queue order, unless the cache has them already.
 
-        Return whether the cache now has all of them. It stops at a member whose number does not follow
-        without a gap.
+        Return whether the cache now has all of them. It stops at a member whose number does not follow without a gap.
         """
         for name in mine:
             if name not in self._members:

@@ -9,8 +9,7 @@ To miss no release, a waiter has to watch about as many members as there are per
 many waiters. So if a waiter would have to watch more than two members, the waiters form a chain instead:
 
 * The first waiter watches the children.
-* Any other waiter watches the waiter ahead, which *notifies* it when it is granted, by a write to its own
-  member.
+* Any other waiter watches the waiter ahead, which *notifies* it when it is granted, by a write to its own member.
 * Behind a *non-notifying* waiter, it watches all the blocking members after all. Those are the waiters that
   do not promise to notify, and those whose member has been written before.
 

@@ -3,14 +3,12 @@ Acquires and holds locks on a ZooKeeper session, for threads and tasks. Begin wi
 
 A *member* is the ephemeral znode of one holder or waiter in a lock's queue. A *hold* is an acquired lock.
 
-- `acquire` runs one acquire: `queue_requests` sends its requests, and `predecessor` watches the members
-  ahead.
+- `acquire` runs one acquire: `queue_requests` sends its requests, and `predecessor` watches the members ahead.
 - `join_limit` limits how many acquires join their queues at once, and `budget` how many znodes a session has.
 - `log_record` limits the size of a transaction in the servers' logs.
 - `service` is the session's background thread, which sends heartbeats. It shares `state` with the callers.
 - `clean_up` deletes abandoned members by their unique names, across reconnects.
-- `linger` keeps a lock between uses, and `stalled_waiters` finds a semaphore's waiters behind a paused
-  waiter.
+- `linger` keeps a lock between uses, and `stalled_waiters` finds a semaphore's waiters behind a paused waiter.
 - `connection` has requests and watches. On a client that zkcoord has created (`owned`), the module `reader`
   serves the socket, or `encrypted` with TLS. On a client of the user (`borrowed`), kazoo serves it.
 

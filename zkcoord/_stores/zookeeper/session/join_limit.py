@@ -38,8 +38,7 @@ class LocalContenders(dict["JoinPermit", None]):
         position: how many blocking members were ahead of one of the acquires when it joined.
         has_moved: whether an acquire was granted since a waiter last listed. The next list is then probably a
             *handover*: that of the waiter which gets the lock next.
-        uncached_lists_left: how many more lists bypass the session's cache of the queue, which was often
-            outdated.
+        uncached_lists_left: how many more lists bypass the session's cache of the queue, which was often outdated.
     """
 
     is_queue_long: bool = False
@@ -48,9 +47,7 @@ class LocalContenders(dict["JoinPermit", None]):
     uncached_lists_left: int = 0
 
     def may_use_cache(self) -> bool:
-        """
-        Return whether the next list may come from the session's cache. Counts down `uncached_lists_left`.
-        """
+        """Return whether the next list may come from the session's cache. Counts down `uncached_lists_left`."""
         if self.uncached_lists_left > 0:
             self.uncached_lists_left -= 1
             return False
@@ -107,8 +104,7 @@ class JoinPermit:
         """
         Wait until the acquire may join its queue, and return None.
 
-        Return a `Stop` instead if the acquire is stopped meanwhile, or if `is_late` says that it has timed
-        out.
+        Return a `Stop` instead if the acquire is stopped meanwhile, or if `is_late` says that it has timed out.
         """
         joining = self._joining
         self.is_waiting = True  # before the check, so that no wake-up is lost
@@ -126,8 +122,7 @@ class JoinPermit:
 
     def release(self) -> None:
         """
-        Release the permit, since the acquire has joined its queue or has ended. Wake the acquires that may
-        join now.
+        Release the permit, since the acquire has joined its queue or has ended. Wake the acquires that may join now.
         """
         joining = self._joining
         if self not in joining:

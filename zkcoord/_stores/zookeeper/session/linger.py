@@ -49,9 +49,8 @@ class Lingerer:
         """
         Add this grant to the hold, and watch for other clients.
 
-        `done` is called after the first list of the lock's directory, which ends the lingering if another
-        client already waits. Only for the service thread: Ctrl-C in here could leave one of kazoo's locks
-        acquired.
+        `done` is called after the first list of the lock's directory, which ends the lingering if another client
+        already waits. Only for the service thread: Ctrl-C in here could leave one of kazoo's locks acquired.
         """
 
         def on_children(result: Any) -> None:
@@ -100,8 +99,7 @@ class Lingerer:
 
     def _write_unused_mark(self, result: Any) -> None:
         """
-        Write into the member's data, just read as `result`, whether the lock is in use. Overwrite no other
-        change.
+        Write into the member's data, just read as `result`, whether the lock is in use. Overwrite no other change.
         """
         if result.successful() and decode(result.value[0]):
             data, stat = result.value

@@ -36,8 +36,7 @@ _POLL_S = 0.005
 
 def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
     """
-    Return (session, hold, member's path) for each hold of this process that is retained in a lock's
-    directory.
+    Return (session, hold, member's path) for each hold of this process that is retained in a lock's directory.
 
     Only the paths are compared, so a hold may be on other servers.
     """
@@ -52,9 +51,7 @@ def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
 
 
 def _acts_for_hold(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
-    """
-    Whether an acquire of the calling thread or task acts for the owner or a critical section of this hold.
-    """
+    """Whether an acquire of the calling thread or task acts for the owner or a critical section of this hold."""
     _, _, owner_key = hold.keys[0]
     if owner_key == acquire.owner.key or hold_of_running_callback.get() is hold:
         return True
@@ -69,8 +66,7 @@ def _acts_for_hold(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bo
 
 def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, since: float) -> None:
     """
-    End the retention of the holds for which a waiting acquire might wait forever, at once or after
-    `RETENTION_GRACE_S`.
+    End the retention of the holds for which a waiting acquire might wait forever, at once or after `RETENTION_GRACE_S`.
 
     `since` is when its wait began, and `queue_index` selects one of a multi-lock's queues. Each hold's member is
     looked up first, to check that it is on the acquire's servers.
@@ -129,10 +125,7 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
 
 
 def caller_has_retained_hold(directory: str) -> bool:
-    """
-    Whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this
-    directory.
-    """
+    """Whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this directory."""
     return any(
         hold_of_running_callback.get() is hold
         or members_seen_lost.get() == hold.members

@@ -1,9 +1,8 @@
 """
 Finds out which of ZooKeeper's newer operations a server lacks. Locks can do without each of them.
 
-ZooKeeper replies to an unknown operation with the error Unimplemented. ClickHouse Keeper closes the
-connection instead. That looks like a fault of the network, until it has happened several times at an
-operation that has never had a reply.
+ZooKeeper replies to an unknown operation with the error Unimplemented. ClickHouse Keeper closes the connection instead.
+That looks like a fault of the network, until it has happened several times at an operation that has never had a reply.
 """
 
 from collections.abc import Callable

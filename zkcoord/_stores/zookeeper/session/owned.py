@@ -1,13 +1,11 @@
 """
-Runs the connection of a `KazooClient` that zkcoord has created, with a loop that replaces the one of kazoo's
-thread.
+Runs the connection of a `KazooClient` that zkcoord has created, with a loop that replaces the one of kazoo's thread.
 
 kazoo still finds the host, connects, authenticates with SASL and restores the session. Then an `OwnedSession`
 takes over the socket, so that threads can send requests and read replies themselves.
 
-The `KazooClient` remains usable: the user's requests are sent on the same connection, in order, and kazoo's
-own code handles their replies. kazoo keeps unsent requests in ``client._queue``, and sent ones in
-``client._pending``.
+The `KazooClient` remains usable: the user's requests are sent on the same connection, in order, and kazoo's own code
+handles their replies. kazoo keeps unsent requests in ``client._queue``, and sent ones in ``client._pending``.
 """
 
 import logging
@@ -104,8 +102,7 @@ class OwnedConnectionHandler(ConnectionHandler):
         """
         Connect to one host, and serve the connection until it ends.
 
-        Return `STOP_CONNECTING` if the client was closed or its login was refused; None if kazoo is to
-        connect again.
+        Return `STOP_CONNECTING` if the client was closed or its login was refused; None if kazoo is to connect again.
         """
         admission = self.session.service.admission
         server = (host, hostip, port)
@@ -179,8 +176,7 @@ class OwnedConnectionHandler(ConnectionHandler):
 
     def _next_ping_action_at(self, ping_policy: PingPolicy) -> float:
         """
-        Return when to ping a silent server or leave it. That is sooner if locks are held and there is another
-        server.
+        Return when to ping a silent server or leave it. That is sooner if locks are held and there is another server.
         """
         session = self.session
         is_hurried = bool(session.state.holds) and self.servers.has_other_address
@@ -214,8 +210,7 @@ class OwnedConnectionHandler(ConnectionHandler):
 
     def _handle_kazoo_message(self, marker: object, code: int, data: bytes, offset: int) -> object:
         """
-        Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch
-        event.
+        Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch event.
 
         `marker` is a function that only identifies the kind of message. Return `CLOSE_RESPONSE` if the
         session is closed.

@@ -9,9 +9,8 @@ A wait would never end behind a task whose event loop the waiting thread blocks,
 through another client, behind a lost hold whose code waits for this acquire, or behind an *orphan*: a member
 of this process that no acquire or hold knows.
 
-The callback for a reply gets the error code, the received bytes, and the offset of the body in them. It
-returns an event for the acquire's state machine, the `Contender`, or None. `queue_index` selects one of a
-multi-lock's queues.
+The callback for a reply gets the error code, the received bytes, and the offset of the body in them. It returns an
+event for the acquire's state machine, the `Contender`, or None. `queue_index` selects one of a multi-lock's queues.
 """
 
 from functools import partial
@@ -104,8 +103,7 @@ class PredecessorWatcher:
 
         body = protocol.pack_read(path, is_watched=True)
         on_reply = partial(self._on_watch_reply, queue_index, name)
-        # The own members come first: if the predecessor is gone already, the reply about it may lead to the
-        # grant.
+        # The own members come first: if the predecessor is gone already, the reply about it may lead to the grant.
         return [
             *self.watch_own_members(),
             (protocol.GET_DATA, body, on_reply, (path, callbacks.setdefault(path, on_event))),
@@ -144,9 +142,8 @@ class PredecessorWatcher:
         """
         Return the event for the reply to a read of the predecessor, or of the directory if `name` is empty.
 
-        That is usually `WatchReply`. This also checks for the waits that would never end: it stops the
-        acquire, or has the blocking member deleted. It returns None while a possible orphan is read a second
-        time.
+        That is usually `WatchReply`. This also checks for the waits that would never end: it stops the acquire, or has
+        the blocking member deleted. It returns None while a possible orphan is read a second time.
         """
         queue_requests = self._queue_requests
         session = self._queue_requests.session
@@ -210,9 +207,7 @@ class PredecessorWatcher:
     def _on_own_hold_read(
         self, queue_index: int, hold: Hold, code: int, data: bytes, offset: int
     ) -> m.Event | None:
-        """
-        Stop the acquire if the owner's hold through another client has turned out to be on the same servers.
-        """
+        """Stop the acquire if the owner's hold through another client has turned out to be on the same servers."""
         # The hold may have been released just now.
         if code or _hold_through_other_client(self._queue_requests, queue_index) is not hold:
             return None
@@ -221,9 +216,7 @@ class PredecessorWatcher:
         )
 
     def _stop_as_already_held(self, reason: str, name: str, node_data: bytes) -> m.Event:
-        """
-        Return a `Stop` with `AlreadyHeldError`. The member that would block forever has this name and data.
-        """
+        """Return a `Stop` with `AlreadyHeldError`. The member that would block forever has this name and data."""
         held = f"in the queue as {identity.describe(name, node_data)}"
         return m.Stop(AlreadyHeldError(self._queue_requests.spec.display_path, reason, held))
 
@@ -241,9 +234,7 @@ class PredecessorWatcher:
 
 
 def _is_blocked(acquire_or_hold: BaseAcquire | Hold) -> bool:
-    """
-    Return whether an acquire, or a hold in use, belongs to a task whose event loop the calling thread blocks.
-    """
+    """Return whether an acquire, or a hold in use, belongs to a task whose event loop the calling thread blocks."""
     is_used = not isinstance(acquire_or_hold, Hold) or not (
         acquire_or_hold.is_released_or_lost or acquire_or_hold.is_idle
     )
@@ -252,8 +243,7 @@ def _is_blocked(acquire_or_hold: BaseAcquire | Hold) -> bool:
 
 def _hold_through_other_client(queue_requests: QueueRequests, queue_index: int) -> Hold | None:
     """
-    Return the hold that the acquire's owner has on the same path through another client; None if there is
-    none.
+    Return the hold that the acquire's owner has on the same path through another client; None if there is none.
 
     If both clients use the same servers, an acquire with members ahead may be waiting for its own owner.
     """

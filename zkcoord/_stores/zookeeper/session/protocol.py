@@ -5,10 +5,9 @@ A ``pack_`` function returns the body of a request, without its header. An ``unp
 received bytes and the offset at which the reply's body begins. Numbers are big-endian, and a text or a
 znode's data follows its length, which has 4 bytes.
 
-A *zxid* is the id of a transaction, and an *xid* matches a reply to its request. A *stat* is a znode's
-metadata. Its fields begin at these offsets: 0 czxid (the create), 8 mzxid (the last write), 16 and 24 two
-times, 32 version, 36 cversion (changes of the children), 44 ephemeralOwner (the session that owns it), 56 the
-number of children.
+A *zxid* is the id of a transaction, and an *xid* matches a reply to its request. A *stat* is a znode's metadata. Its
+fields begin at these offsets: 0 czxid (the create), 8 mzxid (the last write), 16 and 24 two times, 32 version, 36
+cversion (changes of the children), 44 ephemeralOwner (the session that owns it), 56 the number of children.
 """
 
 from collections.abc import Sequence

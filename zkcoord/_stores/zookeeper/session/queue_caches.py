@@ -1,6 +1,5 @@
 """
-Lists long queues of semaphores and read/write locks from a cache, so that a session's waiters need not each
-read them.
+Lists long queues of semaphores and read/write locks from a cache, so that a session's waiters need not each read them.
 
 A *queue* is the children of a lock's directory, and each *member* in it is the znode of one holder or waiter.
 A `QueueCache` holds the names from one list. It drops members as they are deleted, and the directory's stat
@@ -11,8 +10,7 @@ All of this runs on the session's service thread, which gets replies and watch e
 
 1. Watch their members, and the members ahead of them. Each member is watched once.
 2. Read the directory's stat. If the cache is current, reply from it.
-3. Otherwise list the directory, which gives a new cache. So does a round that would have to watch many
-   members.
+3. Otherwise list the directory, which gives a new cache. So does a round that would have to watch many members.
 
 After any error, each waiter's own requests are sent, which report the error to it.
 """
@@ -48,9 +46,7 @@ _MAX_UNCACHED_LISTS = 32
 
 
 class CacheUser(Protocol):
-    """
-    The part of an acquire's `queue_requests.QueueRequests` that this file needs. It stands for the waiter.
-    """
+    """The part of an acquire's `queue_requests.QueueRequests` that this file needs. It stands for the waiter."""
 
     spec: Spec
     directories: list[str]
@@ -93,10 +89,7 @@ class QueueCaches:
         self._queues: dict[tuple[str, bool], _CachedQueue] = {}
 
     def request_list(self, request: ListRequest) -> None:
-        """
-        Have a `ChildrenListed` event, or the replies to the waiter's own requests, put into the waiter's
-        mailbox.
-        """
+        """Have a `ChildrenListed` event, or the replies to the waiter's own requests, put into the waiter's mailbox."""
         key = _cache_key(request.queue_requests)
         if key not in self._queues:
             self._queues[key] = _CachedQueue(self._session, self._state, *key)
@@ -161,10 +154,7 @@ class _CachedQueue:
     # --- a round
 
     def _begin_round(self) -> None:
-        """
-        Begin a round for the waiting requests, if there are any: check the cache if that is cheap, or else
-        list.
-        """
+        """Begin a round for the waiting requests, if there are any: check the cache if that is cheap, or else list."""
         requests = (request for request in self._next_round if request.queue_requests in self.users)
         self._round = sorted(requests, key=lambda request: sequence_of(request.name))
         self._next_round = []
@@ -189,10 +179,7 @@ class _CachedQueue:
         return path[:-SEQUENCE_DIGITS] not in self._state.pending_creates and path not in self._state.holds
 
     def _on_stat(self, code: int, data: bytes, offset: int) -> None:
-        """
-        Handle the directory's stat: end the round from the cache if that is current, or else list the
-        directory.
-        """
+        """Handle the directory's stat: end the round from the cache if that is current, or else list the directory."""
         cache = self._cache
         if code or cache is None:
             self._end_round(None)
@@ -259,8 +246,7 @@ class _CachedQueue:
         """
         Send each waiter of the round its list from `cache`, and begin the next round.
 
-        `count` is the number of all children. Without a cache, or after a reconnect, send each waiter's own
-        requests.
+        `count` is the number of all children. Without a cache, or after a reconnect, send each waiter's own requests.
         """
         children = () if cache is None else cache.children(self._round[-1].name, count)
         for request in self._round:
@@ -297,10 +283,7 @@ class _CachedQueue:
         )
 
     def _on_watch_reply(self, name: str, code: int, data: bytes, offset: int) -> None:
-        """
-        Handle the reply to the request that watches a member. After an error, the cache cannot be kept
-        current.
-        """
+        """Handle the reply to the request that watches a member. After an error, the cache cannot be kept current."""
         if code == protocol.NO_NODE:
             self._remove_member(name)
         elif code:

@@ -66,8 +66,7 @@ from zkcoord.errors import ConfigError, SessionFullError
 #: one of which is None.
 type Requests[T] = Generator[Any, tuple[Any, Exception | None], T]
 
-#: Ends the data of a semaphore's member whose owner promises to wake the waiter behind when it gets its
-#: permits.
+#: Ends the data of a semaphore's member whose owner promises to wake the waiter behind when it gets its permits.
 WILL_NOTIFY_SUFFIX = b',"tells":true}'
 
 #: The most bytes that a create in a transaction needs in addition to its path (`size_of`), data and ACL,
@@ -91,8 +90,7 @@ class QueueRequests:
         member_prefixes: the full paths, without sequence numbers, of own members that may be on the server.
         watch_callbacks: the callbacks of the acquire's watches, by path.
         data: the data of the acquire's members.
-        resumes_at: the time at which to repeat requests that the server has refused; None if there is no
-            pause.
+        resumes_at: the time at which to repeat requests that the server has refused; None if there is no pause.
         limit: a semaphore's limit at the last list, and the zxid of the transaction that has written it.
         uses_queue_cache: whether the acquire has requested a list from `ZkSession.queue_caches`.
         deferred_list: a list command that waits for the name of the new member, which that cache needs.
@@ -219,9 +217,7 @@ class QueueRequests:
         return m.Created(prefix, (m.MemberNode(self.spec.path, path.rpartition("/")[2], czxid, session),))
 
     def on_create_failed(self, prefix: str, paths: list[str], error: Exception) -> m.Event | None:
-        """
-        Return the event for a failed create of members with these paths; None if the acquire recovers later.
-        """
+        """Return the event for a failed create of members with these paths; None if the acquire recovers later."""
         if isinstance(error, (*NOT_APPLIED_ERRORS, SessionFullError)):  # there is nothing to clean up
             self.member_prefixes = [path for path in self.member_prefixes if path not in paths]
             for path in paths:
@@ -231,10 +227,7 @@ class QueueRequests:
         return self.on_refused(self.spec.path, with_denied_znode(error, self.directories[0], "CREATE"))
 
     def on_own_stat(self, queue_index: int, name: str, code: int, data: bytes, offset: int) -> m.Event | None:
-        """
-        Return the event for the reply to a read of the own member's stat. Its node is None if the member is
-        gone.
-        """
+        """Return the event for the reply to a read of the own member's stat. Its node is None if the member is gone."""
         directory = self.spec.queues[queue_index][0]
         if code and code != protocol.NO_NODE:
             return self.on_refused(f"{directory}/{name}", EXCEPTIONS[code]())
@@ -253,8 +246,7 @@ class QueueRequests:
 
     def _directory_creates(self) -> list[Request]:
         """
-        Return the creates of the directories that may be missing, parents first. A semaphore's contains its
-        limit.
+        Return the creates of the directories that may be missing, parents first. A semaphore's contains its limit.
         """
         session = self.session
         rule = self.spec.rule
@@ -309,11 +301,9 @@ class QueueRequests:
 
     def list_again(self, prefix: str, is_watched: bool) -> Request:
         """
-        Return a single request that lists a semaphore's members again. `is_watched` also watches the
-        children.
+        Return a single request that lists a semaphore's members again. `is_watched` also watches the children.
 
-        The stat in the reply shows whether the limit is still the same. If not, members and limit are read
-        again.
+        The stat in the reply shows whether the limit is still the same. If not, members and limit are read again.
         """
         path = self.directories[0]
         session = self.session
@@ -346,8 +336,7 @@ class QueueRequests:
         self, listed: m.ChildrenListed, data_zxid: int, connection_count: int
     ) -> m.Event | None:
         """
-        Return a list that has come from the session's cache, and record its limit; None if it is of an old
-        connection.
+        Return a list that has come from the session's cache, and record its limit; None if it is of an old connection.
 
         `data_zxid` is the zxid of the transaction that has stored the limit.
         """
@@ -373,8 +362,7 @@ class QueueRequests:
 
     def on_synced(self, code: int, data: bytes, offset: int) -> m.Event | None:
         """
-        Handle the reply to a sync with the leader. Pause if the server was overloaded: the next list may be
-        outdated.
+        Handle the reply to a sync with the leader. Pause if the server was overloaded: the next list may be outdated.
         """
         return self.on_refused(self.spec.path, EXCEPTIONS[code]()) if code in _OVERLOAD_CODES else None
 
@@ -382,8 +370,7 @@ class QueueRequests:
         """
         Return `Stop` for an error that ends the acquire.
 
-        Return None after a lost connection. Also return None if the server is overloaded, and set
-        `resumes_at`.
+        Return None after a lost connection. Also return None if the server is overloaded, and set `resumes_at`.
         """
         if isinstance(error, NO_REPLY_ERRORS):
             return None
@@ -426,10 +413,7 @@ class QueueRequests:
         return self.on_refused(self.spec.path, failure)
 
     def trigger_watches(self, queue_index: int) -> Requests[Event | None]:
-        """
-        Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows
-        it.
-        """
+        """Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows it."""
         path = self.path_of(queue_index, "zkcoord-knock")
         yield Transaction([Create(path, b"", list(self.acl), 0), Delete(path, -1)])
         return None
@@ -455,8 +439,7 @@ class QueueRequests:
 
     def _create_directory(self, path: str, data: bytes | None = None) -> Requests[Exception | None]:
         """
-        Create a directory, and its parents if they are missing. Return the error; None if the directory now
-        exists.
+        Create a directory, and its parents if they are missing. Return the error; None if the directory now exists.
 
         With `data`, the directory is a persistent node.
         """
@@ -506,8 +489,7 @@ class QueueRequests:
         self, members: Sequence[MemberNode], prefix: str, queue_index: int, limit: int
     ) -> Requests[Event | None]:
         """
-        Record a semaphore's limit in its directory, which exists but has no data. The first client to do so
-        wins.
+        Record a semaphore's limit in its directory, which exists but has no data. The first client to do so wins.
 
         The directory may be a container node, which the server deletes, with the limit, when it has been
         empty for a while. A client cannot find out which kind it is. So this replaces it by a persistent
@@ -546,8 +528,7 @@ class QueueRequests:
 
     def _acl_of(self, path: str, member: str) -> Requests[tuple[list[ACL] | None, Exception | None]]:
         """
-        Return the ACL with which to create a directory again, or None if that is unknown; and the error of a
-        request.
+        Return the ACL with which to create a directory again, or None if that is unknown; and the error of a request.
 
         To a client without ADMIN, the server shows ``user:x`` in place of each password's hash, and no login
         matches that. This client's own ACL has the hashes. It is assumed to be the directory's if the server
@@ -609,9 +590,7 @@ class _Listing:
         return None
 
     def on_limit(self, code: int, data: bytes, offset: int) -> m.Event | None:
-        """
-        Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed.
-        """
+        """Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed."""
         if self._children is None:
             return None
         if code:
@@ -623,9 +602,7 @@ class _Listing:
         return m.ChildrenListed(self._prefix, self._queue_index, self._children, limit)
 
     def _on_job_data(self, code: int, data: bytes, offset: int) -> m.Event | None:
-        """
-        Stop the acquire if the directory's data show that it is a job; otherwise return `ChildrenListed`.
-        """
+        """Stop the acquire if the directory's data show that it is a job; otherwise return `ChildrenListed`."""
         if code or self._connection_count != self._queue_requests.session.connection_count:
             return self.on_children(code, data, offset)
         if (json_object(protocol.unpack_node(data, offset)[0]) or {}).get("recipe") != JOB_RECIPE:

@@ -1,10 +1,9 @@
 """
 Wakes the waiters of semaphores that could have their permits, although no waiter ahead has woken them.
 
-Each holder or waiter has a *member*, a child of the semaphore's directory. A waiter usually watches only the
-waiter ahead, and relies on that one to wake it. But a waiter ahead may be paused or dead. So the session
-checks at intervals whether enough members have been deleted for one of its own waiters to fit within the
-limit.
+Each holder or waiter has a *member*, a child of the semaphore's directory. A waiter usually watches only the waiter
+ahead, and relies on that one to wake it. But a waiter ahead may be paused or dead. So the session checks at intervals
+whether enough members have been deleted for one of its own waiters to fit within the limit.
 """
 
 from collections.abc import Callable
@@ -37,8 +36,7 @@ class _LastList(NamedTuple):
 
 class StalledWaiterCheck:
     """
-    Reads the stat of each semaphore once for all waiters of a session, and its children only if a waiter may
-    fit.
+    Reads the stat of each semaphore once for all waiters of a session, and its children only if a waiter may fit.
 
     It runs on the session's service thread. `call_at` is `ServiceThread.call_at`, which calls a function at a
     given time, and again at the time that the function returns.
@@ -61,9 +59,7 @@ class StalledWaiterCheck:
         self._last_lists: dict[str, _LastList] = {}
 
     def begin(self) -> None:
-        """
-        Start the periodic check, unless it is running. It ends when no waiter relies on another any more.
-        """
+        """Start the periodic check, unless it is running. It ends when no waiter relies on another any more."""
         if not self.is_running:
             self.is_running = True
             self._call_at(now() + semaphore_watches.STALLED_CHECK_S, self._check)
@@ -108,9 +104,7 @@ class StalledWaiterCheck:
     def _on_children(
         self, directory: str, limit: int, deleted: int, code: int, data: bytes, offset: int
     ) -> None:
-        """
-        Handle a directory's children: wake the waiters that fit, and record how many deletes the others need.
-        """
+        """Handle a directory's children: wake the waiters that fit, and record how many deletes the others need."""
         if code:
             return
         relying = self._state.waiters_relying_on_predecessor.copy().items()

@@ -1,9 +1,7 @@
 """
-The tables that the callers of one ZooKeeper session share with its service thread, which does the background
-work.
+The tables that the callers of one ZooKeeper session share with its service thread, which does the background work.
 
-A *member* is the znode of one holder or waiter in a lock's queue. A *hold* is a lock that an owner has
-acquired.
+A *member* is the znode of one holder or waiter in a lock's queue. A *hold* is a lock that an owner has acquired.
 """
 
 import weakref
@@ -26,12 +24,10 @@ class SessionState:
         waiters: the mailboxes of other callers that wait for a connection. They get the same events.
         owners: the hold or the running acquire for each owner and path.
         holds: the holds, by the full paths of their members.
-        join_permits_by_loop: for each event loop, the permits of the acquires that have not joined their
-            queues yet.
+        join_permits_by_loop: for each event loop, the permits of the acquires that have not joined their queues yet.
         local_contenders: for each lock's path, such permits of threads, and what is known of the queue. Used
             only while the session has many acquires.
-        pending_creates: the running acquires, by the full paths of their members without the sequence
-            numbers.
+        pending_creates: the running acquires, by the full paths of their members without the sequence numbers.
         directories_being_listed: the lock directories whose children an acquire is reading. Other acquires
             then share one request, through `ServiceThread.send_shared_reads`.
         waiters_relying_on_predecessor: the waiters of semaphores that another waiter has to wake, each with

@@ -1,13 +1,11 @@
 """
 Removes watchers that have not fired, from kazoo's tables and from the server. kazoo itself cannot.
 
-A *watcher* is a callback in the client. The server has one *watch* for each connection, path and kind (data
-or children), which all watchers of the client share. So a watch may be removed only if no other watcher needs
-it.
+A *watcher* is a callback in the client. The server has one *watch* for each connection, path and kind (data or
+children), which all watchers of the client share. So a watch may be removed only if no other watcher needs it.
 
-That is decided on kazoo's connection thread, which alone changes the tables and sends requests, and the
-removal goes to the front of kazoo's queue. Another watcher is then either known at that moment, or sets its
-watch after the removal.
+That is decided on kazoo's connection thread, which alone changes the tables and sends requests, and the removal goes to
+the front of kazoo's queue. Another watcher is then either known at that moment, or sets its watch after the removal.
 """
 
 import sys
@@ -50,11 +48,9 @@ def remove_later(
     is_needed: Callable[[str], bool] = lambda path: False,
 ) -> None:
     """
-    Remove `watcher` from each of `paths` for which `is_needed` is false, once all earlier requests have
-    replies.
+    Remove `watcher` from each of `paths` for which `is_needed` is false, once all earlier requests have replies.
 
-    This does not wait, so finalizers may call it. Without a connection it does nothing, since there are no
-    watches.
+    This does not wait, so finalizers may call it. Without a connection it does nothing, since there are no watches.
     """
     if not sys.is_finalizing() and kazoo_private.is_live(client):
         sweep: Any = _WatcherRemover(client, watcher, paths, is_needed)
@@ -64,8 +60,7 @@ def remove_later(
 @dataclass
 class _WatcherRemover:
     """
-    Removes a watcher. It poses as the result object of a dummy request, so kazoo calls it on its connection
-    thread.
+    Removes a watcher. It poses as the result object of a dummy request, so kazoo calls it on its connection thread.
     """
 
     client: Any
@@ -74,9 +69,7 @@ class _WatcherRemover:
     is_needed: Callable[[str], bool]
 
     def set(self, reply: object) -> None:
-        """
-        Remove the watcher from kazoo's tables, and queue a removal for each watch that nobody else needs.
-        """
+        """Remove the watcher from kazoo's tables, and queue a removal for each watch that nobody else needs."""
         client = self.client
         removals = []
         # The server is about to set these watches again, for somebody who needs them.
@@ -120,8 +113,7 @@ class _RemoveWatchesRequest:
     """
     A ``removeWatches`` request. For kazoo, it is both the request and its result object.
 
-    The callbacks in `learners` get the reply's error code, and learn from it whether the server has this
-    operation.
+    The callbacks in `learners` get the reply's error code, and learn from it whether the server has this operation.
     """
 
     client: KazooClient
@@ -154,8 +146,6 @@ class _RemoveWatchesRequest:
         )
 
     def _report(self, code: int) -> None:
-        """
-        Pass an error code to `learners`. Their last argument, 1, says that the request may have been sent.
-        """
+        """Pass an error code to `learners`. Their last argument, 1, says that the request may have been sent."""
         for learn in self.learners:
             learn(code, b"", 1)

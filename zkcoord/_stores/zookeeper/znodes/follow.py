@@ -177,8 +177,7 @@ class Follower:
 
     def _unwatch(self) -> None:
         """
-        Remove, in the background, the watches that no other follower needs. A forked child leaves them to its
-        parent.
+        Remove, in the background, the watches that no other follower needs. A forked child leaves them to its parent.
         """
         if self._watching is not None:
             pid, client, watcher = self._watching
@@ -204,8 +203,7 @@ class Follower:
 
     def _notify_change(self, path: str | None) -> None:
         """
-        Report that the znode at `path` has changed, or any znode if that is None, and wake the follower.
-        Thread-safe.
+        Report that the znode at `path` has changed, or any znode if that is None, and wake the follower. Thread-safe.
         """
         self._changed_paths.append(path)
         self._wake.set()
@@ -285,9 +283,7 @@ class Follower:
         return {path: (node.stat.czxid, node.stat.mzxid) for path, node in self._nodes.items()}
 
     def _current_value(self) -> Any:
-        """
-        Return the value to yield for the current state, in the form that `what` selects. The znode must exist.
-        """
+        """Return the value to yield for the current state, in the form that `what` selects. The znode must exist."""
         if self._what == "value":
             return self._nodes[self.path]
         if self._what == "children":
@@ -392,9 +388,7 @@ class _Watcher:
         return [follower for root in list(followed_paths) for follower in self._followers.get(root, ())]
 
     def __call__(self, event: WatchedEvent) -> None:
-        """
-        Pass an event of kazoo to the followers of its path and of its ancestors; an event without a type, to all.
-        """
+        """Pass an event of kazoo to the followers of its path and of its ancestors; an event without a type, to all."""
         path = None if event.type == EventType.NONE else event.path
         with self._lock:
             # The znode may be gone again before it is read, so its followers must yield even an unchanged state.
