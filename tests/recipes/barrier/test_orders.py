@@ -81,16 +81,16 @@ class Host:
 
 
 def recheck_after(seconds, monkeypatch):
-    for module in ("tickets", "tickets_async"):
+    for module in ("node_protocol", "node_protocol_async"):
         monkeypatch.setattr(f"zkcoord.recipes._double_barrier.{module}.RECHECK_S", seconds)
 
 
 @pytest.fixture(params=["threads", "asyncio"])
 def new_host(request, monkeypatch):
     recheck_after(NEVER_S, monkeypatch)
-    for module in ("member", "roll_call", "tickets"):
+    for module in ("member", "record_protocol", "node_protocol"):
         for twin in (module, f"{module}_async"):
-            monkeypatch.setattr(f"zkcoord.recipes._double_barrier.{twin}.PATIENCE_S", PATIENCE_S)
+            monkeypatch.setattr(f"zkcoord.recipes._double_barrier.{twin}.GIVE_UP_TIMEOUT_S", PATIENCE_S)
     with EmbeddedServer(max_session_timeout=NEVER_S) as server, Tasks() as tasks, ExitStack() as stack:
         yield partial(Host, server, on_threads if request.param == "threads" else in_tasks(tasks), stack)
 
