@@ -14,26 +14,26 @@ _ROSTER = "zkcoord/_stores/leases/shared/participants.py"
 
 _ON_ZOOKEEPER = (
     (_QUEUE, "    return ahead\n", "    return []\n"),
-    (_QUEUE, "return any(number == oldest and", "return any(False and"),
+    (_QUEUE, "return any(number == oldest_number and", "return any(False and"),
 )
 _PLAIN_LEASES = (
-    (_LEASE, "self.lease_s, data, waits, place\n", "self.lease_s, data, False, place\n"),
+    (_LEASE, "self.lease_s, data, waits, waiter_entry\n", "self.lease_s, data, False, waiter_entry\n"),
     (
         _LEASE,
-        "            self.take_s = clock.now() - began\n",
-        "            if type(self) is Lease and isinstance(answer, BusyReply) and answer.remaining_s:\n"
-        '                answer = __import__("time").time_ns() // 1000\n',
+        "            self.acquire_request_s = clock.now() - began\n",
+        "            if type(self) is Lease and isinstance(reply, BusyReply) and reply.remaining_s:\n"
+        '                reply = __import__("time").time_ns() // 1000\n',
     ),
     (_LEASE, "owner=self.id, lease_s=self.lease_s):", "owner=self.id, lease_s=self.lease_s) or True:"),
-    (_LEASE, "return was_ours or self._is_dropped_again", "return True"),
+    (_LEASE, "return was_ours or self._is_released_again", "return True"),
     (_LEASE, "store.fence(connection, name=self.path, owner=self.id, token=token)", "True"),
 )
 _SHARED_LEASES = (
-    (_ROSTER, "if not (taken <= limit if limit else ahead.isdisjoint(rule.blockers)):", "if False:"),
-    (_ROSTER, "    return ANY_CAPACITY if seen and", "    return ANY_CAPACITY if True or seen and"),
+    (_ROSTER, "if not is_granted:", "if False:"),
+    (_ROSTER, "if seen and seen.is_readable and", "if True or seen and seen.is_readable and"),
 )
 _RECORDS_OF_HOLDERS = (
-    ("zkcoord/_stores/memory/records.py", "if not (entry.is_held_by(", "if False and (entry.is_held_by("),
+    ("zkcoord/_stores/memory/records.py", "if not (state.is_held_by(", "if False and (state.is_held_by("),
     ("zkcoord/_stores/redis/records.py", "me == '' and digits(token()) ~= ARGV[2] or me ~= ''", "false"),
     ("zkcoord/_stores/sql/records.py", "AND token = :token AND :owner IN ('', owner)", ""),
 )
@@ -46,7 +46,7 @@ DOWNGRADE = Mutant(
     (
         (
             "zkcoord/_stores/zookeeper/rules/contender.py",
-            "m.Create(self._prefix, self._number), ",
+            "m.Create(self._prefix, self._paired_sequence), ",
             'm.Create(self._prefix, ""), ',
         ),
     ),
@@ -78,7 +78,7 @@ VERSION = Mutant(
         ),
         (
             "zkcoord/recipes/optimistic_async.py",
-            "set_data(path, data, one.stat.version)",
+            "set_data(path, data, node.stat.version)",
             "set_data(path, data)",
         ),
     ),
@@ -91,10 +91,14 @@ VERSION_AND_TURNS = Mutant(
         *VERSION.edits,
         (
             "zkcoord/recipes/_counter_queue.py",
-            "_lines.setdefault((os.getpid(), *key), UpdateQueue())",
+            "_queues.setdefault((os.getpid(), *key), UpdateQueue())",
             "UpdateQueue()",
         ),
-        ("zkcoord/recipes/counter_async.py", "self._fetcher = self._fetcher or me", "self._fetcher = me"),
+        (
+            "zkcoord/recipes/counter_async.py",
+            "self._fetcher = self._fetcher or this_call",
+            "self._fetcher = this_call",
+        ),
     ),
 )
 
@@ -106,9 +110,13 @@ CLAIM = Mutant(
             "/claims/{claimed.item_name.name}",
             "/claims/{claimed.claim_data.hex()}",
         ),
-        ("zkcoord/recipes/_work_queue/items_async.py", "not in done and one.name not in busy", "not in done"),
-        (_FINDER, "if entry.name in self._taken.names:", "if False:"),
-        (_FINDER, "if self._trying.setdefault(entry.name, claimed) is not claimed:", "if False:"),
+        (
+            "zkcoord/recipes/_work_queue/items_async.py",
+            "not in done and entry.name not in busy",
+            "not in done",
+        ),
+        (_FINDER, "if entry.name in self._claims_listing.names:", "if False:"),
+        (_FINDER, "if self._pending_claims.setdefault(entry.name, claimed) is not claimed:", "if False:"),
     ),
 )
 
@@ -129,10 +137,14 @@ OWN_LIMITS = Mutant(
     "resources",
     (
         ("zkcoord/_stores/zookeeper/session/budget.py", "if ledger.spend(size) <= self.limit:", "if True:"),
-        ("zkcoord/_stores/zookeeper/session/join_limit.py", "self._most = most", "self._most = 10**6"),
+        (
+            "zkcoord/_stores/zookeeper/session/join_limit.py",
+            "self._max_joining = max_joining",
+            "self._max_joining = 10**6",
+        ),
         (
             "zkcoord/_stores/leases/local_queue.py",
-            "if len(running) >= FEW + min(self._free, MAX_EXTRA_ACTIVE):",
+            "if len(running) >= MAX_ACTIVE + min(self._available, MAX_EXTRA_ACTIVE):",
             "if False:",
         ),
         (
@@ -140,7 +152,11 @@ OWN_LIMITS = Mutant(
             "self.count() < MAX_CONNECTIONS + bool(self.abandoned)",
             "True",
         ),
-        ("zkcoord/_stores/leases/pool.py", "{WorkerGroup.CALLERS: MOST,", "{WorkerGroup.CALLERS: 100,"),
-        ("zkcoord/recipes/_jobs/pacing.py", "len(self._starting) >= MOST_STARTING or ", ""),
+        (
+            "zkcoord/_stores/leases/pool.py",
+            "WorkerGroup.CALLERS: MAX_CALLER_THREADS,",
+            "WorkerGroup.CALLERS: 100,",
+        ),
+        ("zkcoord/recipes/_jobs/pacing.py", "len(self._starting) >= MAX_STARTING or ", ""),
     ),
 )
