@@ -3,6 +3,8 @@ Runs users' callbacks on daemon threads of their own, so that a callback that bl
 
 A logging handler can block, too. So the threads that keep locks alive hand their log records to a thread that
 does nothing else (`log_later`).
+
+No signal handler can run between adjacent lines that end in ``# |``, so they take effect together or not at all.
 """
 
 import logging

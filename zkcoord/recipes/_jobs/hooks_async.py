@@ -62,7 +62,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
         try:
             with user_call(has_caller=False):
                 results.append(hook(end))
-                if not ASYNC:
+                if not ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
                     run_to_end(results[0], timeout_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
             signals.forward_to_main_greenlet(error)

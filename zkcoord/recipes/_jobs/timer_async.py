@@ -142,7 +142,7 @@ class AsyncJobTimer:
         """
         deadline = clock.deadline_in(timeout)
         self.request_stop()
-        if ASYNC:
+        if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
             self.cancel(is_work_spared=True)
         while self.is_busy:
             if clock.now() >= deadline:

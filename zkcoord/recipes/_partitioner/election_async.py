@@ -71,7 +71,7 @@ class AsyncShardElection(AsyncLeaderElection):
         """
         if may_come_back:
             self._may_come_back = True
-        if ASYNC:
+        if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
             self._begin_stop(timeout_s)
         else:
             self.stop(0)

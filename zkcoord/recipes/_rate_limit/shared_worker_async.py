@@ -50,7 +50,7 @@ class AsyncSharedWorker:
             worker._calls[call] = True
             if worker is self:
                 self._runner = spawn(self._run)
-                if ASYNC:
+                if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
                     # It can be cancelled before its first line runs.
                     self._runner.add_done_callback(lambda _: self._end())
         except BaseException:

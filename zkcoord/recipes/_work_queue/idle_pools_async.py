@@ -73,7 +73,7 @@ class AsyncIdlePoolQueue:
         self._has_item = False
         self._has_warned = False
         self._is_stopped = False
-        if ASYNC:
+        if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
             self._acquiring: Any = None  # the task, while it waits for a permit
 
     def on_worker_idle(self, worker: object) -> None:

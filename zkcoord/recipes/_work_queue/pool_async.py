@@ -175,7 +175,7 @@ class AsyncConsumerPool:
             if caller is None or not (worker is caller or worker.is_stopping)
         ]
 
-    if ASYNC:
+    if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
 
         def cancel(self) -> None:
             """Cancel the running functions, apart from the caller's. From any thread."""

@@ -24,7 +24,7 @@ OTHER_GROUP_WAIT_S = 0.5
 
 def _group_async() -> object:
     """Return the key of the caller's group: the claimers that can stall together with it."""
-    if ASYNC:
+    if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
         return grant_scope()
     else:
         return "main" if current() is threading.main_thread() else None  # it runs the signal handlers
