@@ -17,6 +17,8 @@ has released it.
 
 Methods that return a `Procedure` are generators, which yield whenever they wait. So both threads and tasks
 can run them.
+
+A *mailbox* is the queue in which a waiting thread or task receives messages from other threads.
 """
 
 import sys

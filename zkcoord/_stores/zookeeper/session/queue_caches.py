@@ -13,6 +13,8 @@ All of this runs on the session's service thread, which gets replies and watch e
 3. Otherwise list the directory, which gives a new cache. So does a round that would have to watch many members.
 
 After any error, each waiter's own requests are sent, which report the error to it.
+
+A *mailbox* is the queue in which a waiting thread or task receives messages from other threads.
 """
 
 from functools import partial

@@ -2,6 +2,8 @@
 The tables that the callers of one ZooKeeper session share with its service thread, which does the background work.
 
 A *member* is the znode of one holder or waiter in a lock's queue. A *hold* is a lock that an owner has acquired.
+
+An *atomic section* is a run of lines without a call or a loop between them, which no signal handler can interrupt.
 """
 
 import weakref
