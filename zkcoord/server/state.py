@@ -41,7 +41,8 @@ _OPEN_ACL_NUMBER = -1
 # Denies everything. It is for a node whose ACL is not in the table, because a real server created the node after it had
 # written the table. The log has the node's creation, with the right ACL.
 _UNKNOWN_ACL = (ACL(0, ANYONE),)
-# ACL number, czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, pzxid.
+# ACL number, czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, pzxid. The owner is the session of an
+# ephemeral node, a special value for a container or a node with a TTL, and otherwise 0.
 _STAT = Struct(">qqqqqiiiqq")
 #: This path ends the list of nodes, and also follows the checksum. The root is stored as "".
 _END_MARKER = "/"
@@ -71,8 +72,10 @@ class ServerState:
                 self.tree.apply(transaction)
             case EndSession(paths):
                 self.sessions.pop(transaction.session, None)
+                # `paths` are the session's ephemeral nodes, if a real server has listed them in its log.
                 for path in paths:
                     self._replay_node(DeleteNode(path), transaction)
+                # This deletes the session's remaining ephemeral nodes.
                 self.tree.apply(transaction)
             case Multi(changes):
                 for part in changes:
@@ -89,6 +92,7 @@ class ServerState:
         update is skipped if the node is. A create of an existing node still sets its ACL and updates the parent's
         metadata, and a delete of a missing node still does the latter.
         """
+        # This stands for a request that was rejected, which changes nothing.
         if isinstance(change, Failed):
             return
         tree = self.tree
@@ -99,6 +103,8 @@ class ServerState:
         node = tree.find(change.path)
         if isinstance(change, CreateNode) and node is not None:
             node.acl = change.acl  # may be missing from the snapshot
+            # The create has the parent's count of children ever created. A larger count means that the snapshot wrote
+            # the parent before this create.
             if change.parent_cversion > parent.cversion:
                 parent.cversion = change.parent_cversion
                 parent.pzxid = zxid
@@ -160,6 +166,7 @@ def decode_snapshot(data: bytes, zxid: int) -> ServerState:
     ``zxid`` is the last transaction that it contains for sure, from the file's name.
     """
     reader = JuteReader(data)
+    # `advance` skips that many bytes, and returns the offset at which they begin.
     magic, version, _ = _FILE_HEADER.unpack_from(data, reader.advance(_FILE_HEADER.size))
     if (magic, version) != (_MAGIC, _VERSION):
         raise MalformedError("not a snapshot")
@@ -183,7 +190,8 @@ def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTre
     Raises MalformedError if the data is damaged, or a node precedes its parent.
     """
     tree = DataTree()
-    tree.count = -1  # the root is not counted
+    # The loop counts the root too, which `count` must leave out.
+    tree.count = -1
     parent = tree.root
     parent_path = ""
     while (path := PATH.read(reader)) != _END_MARKER:
@@ -218,5 +226,6 @@ def _read_nodes(reader: JuteReader, acls: dict[int, tuple[ACL, ...]]) -> DataTre
         if parent.children is None:
             parent.children = {}
         parent.children[name] = node
+        # This adds the node to the tree's index of ephemeral nodes, containers or nodes with a TTL, if it is one.
         tree.register_owner(path, node.owner)
     return tree

@@ -4,6 +4,7 @@ Turns a Redis or SQL store's listing of a lock into `Member` objects for operato
 A *member* is a holder or waiter. A plain lock has one holder. A semaphore or read/write lock is stored like a plain
 lock with the owner `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's *lease* expires
 unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says when it began to wait, in µs.
+An entry's `data` is the *description* of its process, in JSON. To *break* a holder is to end its hold by force.
 """
 
 from collections.abc import Iterable, Sequence
@@ -39,6 +40,7 @@ def queue_and_limit_of(name: str, listing: LockListing) -> tuple[list[QueueEntry
 def break_holder(connection: object, renewer: Renewer, records: RecordBackend, holder: Member) -> bool:
     """Mark a holder of any kind of lock as broken, so that its next renewal fails. Return False if it holds no more."""
     at_ms = clock.wall_ns() // 1_000_000
+    # "exclusive" is the kind of a plain lock's holder. Its owner is replaced by a text that has the time of the break.
     if holder.kind == "exclusive":
         return records.break_hold(connection, holder.path, holder.token, broken_owner(at_ms))
     return stored_participants_at(renewer, holder.path).break_hold(connection, holder.token, at_ms)
@@ -66,6 +68,7 @@ def _lease_state(entry: QueueEntry) -> LeaseClient:
     """
     if entry.sequence or entry.remaining_s is None:
         return LeaseClient()
+    # The description has the length of the lease and the interval between renewals, both in seconds.
     fields = json_object(entry.data) or {}
     left_s = round(max(0.0, entry.remaining_s), 3)
     lease_s = fields.get("lease")
@@ -74,6 +77,7 @@ def _lease_state(entry: QueueEntry) -> LeaseClient:
         isinstance(lease_s, int | float) and isinstance(renew_s, int | float) and 0 < renew_s < lease_s < 1e9
     ):
         return LeaseClient(left_s=left_s)
+    # The fields are: is connected (unknown here), seconds of silence, lease, time left, interval between renewals.
     return LeaseClient(None, round(max(0.0, lease_s - left_s), 3), lease_s, left_s, renew_s)
 
 
@@ -81,6 +85,7 @@ def _member(path: str, index: int, entry: QueueEntry) -> Member:
     """
     Return the `Member` for the entry at `index` of a lock's queue: a holder, a waiter, or a holder that was broken.
     """
+    # Begin with the holder of a plain lock, and then replace what differs for a waiter or a participant.
     member = sole_holder(path, entry.token, entry.data)
     if entry.sequence or entry.kind != "exclusive":
         member = replace(
@@ -88,6 +93,7 @@ def _member(path: str, index: int, entry: QueueEntry) -> Member:
         )
     if entry.sequence:
         return replace(member, holds=False, since=server_time(entry.sequence // 1000))
+    # The time is 0 unless `break_holder` has marked this holder.
     if at_ms := broken_at_ms(entry.owner):
         return replace(member, lost_since=server_time(at_ms))
     return member

@@ -46,6 +46,7 @@ def sessions(settings: CliSettings, root: str, holding: bool, waiting: bool) -> 
     require_zookeeper(settings)
     check_hosts(settings.hosts)
     with open_zk_admin(settings) as admin:
+        # The paths that may not be listed are added to `admin.unreadable`, and `admin.show` reports them.
         queues = iter_queues(admin.client, root, admin.deadline, admin.unreadable)
         members = [member for queue, _limit in queues for member in queue]
         # Only after reading the members, so that a client that has just connected is not shown as gone.
@@ -55,7 +56,10 @@ def sessions(settings: CliSettings, root: str, holding: bool, waiting: bool) -> 
             for session in collect_sessions(members, admin.connections)
             if (session.holds or not holding) and (session.waits or not waiting)
         ]
+        # If the view is empty, its message then also names --holding or --waiting.
         view = with_filter_hint(sessions_view(shown_sessions, root, clock.utc()))
+        # `show` returns the number of rows, and mentions a missing root only if there are none. But connected clients
+        # have rows even without locks, so say it here in that case.
         if admin.show(view, root) and not members and admin.is_missing(root):
             click.echo(f"{path_text(root)} does not exist", err=True)
 
@@ -110,6 +114,12 @@ def _sort_key(session: SessionInfo) -> tuple[bool, int, int]:
 
 
 def sessions_view(sessions: Iterable[SessionInfo], root: str, now: datetime) -> View:
+    """
+    Return the view of these sessions, with one row for each.
+
+    `columns` are those of a table. A column's kind says how its cells are cut, and its priority which columns stay in a
+    narrow terminal. `plain_columns` are the fields of plain output, on which scripts depend.
+    """
     return View(
         title=f"connected clients, and sessions with locks under {path_text(root)}",
         columns=(
@@ -167,6 +177,8 @@ def _session_row(session: SessionInfo, now: datetime) -> ViewRow:
         **views.client_json(session.client),
         "connected_since": views.iso_time(server_time(connection.opened_ms or 0)) if connection else None,
     }
+    # A row has its cells by heading, its JSON object, and the cells that only a table has: here PROCESS and LABEL.
+    # `member_cells` supplies HOST and PID.
     return ViewRow(
         views.member_cells(first_member, now) | cells, data, views.process_cells(first_member, "PROCESS")
     )

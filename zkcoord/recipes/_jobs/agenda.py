@@ -87,11 +87,14 @@ class Agenda:
 
 def planned_time_before(table: Timetable, planned: float) -> float:
     """Return the last planned time before the time `planned`."""
+    # `planned_times_around` returns the last planned time up to and including a moment, and the first after it. So ask
+    # for a moment just before `planned`.
     return table.planned_times_around(planned - 0.5)[0]
 
 
 def first_missed_time(table: Timetable, history: JobHistory) -> float:
     """Return the first planned time after the newest one that the job has reached; infinity without a plan."""
+    # `due` is when the plan's slot begins, and `asked` is when a host asked for it, which can be earlier or later.
     return (
         table.planned_times_around(max(history.plan.asked, history.plan.due))[1] if history.plan else math.inf
     )
@@ -111,6 +114,7 @@ def latest_start(pending_run: PendingRun, catch_up_s: float | None) -> float:
     """
     if catch_up_s is None:
         return pending_run.next_planned_at
+    # The slot of a first attempt comes from `planned_slot`, so its `asked` is its planned time.
     return min(
         pending_run.next_planned_at, pending_run.slot.asked + max(catch_up_s, ON_TIME_S + pending_run.paced_s)
     )

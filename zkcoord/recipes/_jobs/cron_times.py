@@ -25,6 +25,7 @@ _EPOCH = datetime(1970, 1, 1)
 
 def planned_times_around(cron: str, zone: tzinfo, moment: float) -> tuple[float, float]:
     """Return the last planned time up to a moment, and the first after it, in seconds since 1970."""
+    # The search excludes its starting point. So the backward search starts a second later, to include `moment`.
     return _nearest_planned_time(cron, zone, math.floor(moment) + 1, -1), _nearest_planned_time(
         cron, zone, math.floor(moment), 1
     )
@@ -51,11 +52,14 @@ def _nearest_planned_time(cron: str, zone: tzinfo, moment: int, direction: int) 
     end = None
     for wall_time in CronSim(cron, start, reverse=direction < 0):
         for time in _moments_of(wall_time, zone, is_wildcard):
+            # Keep the time if it lies beyond `moment`, and is the nearest so far. `direction` turns both comparisons
+            # round for a backward search.
             if direction * time > direction * moment and (
                 nearest is None or direction * time < direction * nearest
             ):
                 nearest = time
                 end = last_in_search(_wall_times_near(zone, time))
+        # Wall times beyond `end` cannot be nearer than `nearest`, whichever offset they have.
         is_past_end = end is not None and last_in_search(wall_time, end) == wall_time
         if is_past_end or (nearest is None and abs(wall_time.year - start.year) > _MAX_SEARCH_YEARS):
             break
@@ -89,4 +93,5 @@ def _moments_of(wall_time: datetime, zone: tzinfo, is_wildcard: bool) -> list[fl
             return [earlier, later] if is_wildcard else [earlier]
         if is_wildcard:
             return []
+        # The time is skipped. Move on to the first minute that exists, which is the moment of the change.
         wall_time += timedelta(minutes=1)

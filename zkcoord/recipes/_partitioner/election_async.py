@@ -32,6 +32,7 @@ class OfferingMember(Protocol):
     def offered(self) -> Collection[int]:
         """The numbers of all shards that the member offers."""
 
+    # Makes the member check its shards, and publish any change of its offers.
     def wake(self) -> None: ...
 
 
@@ -58,6 +59,8 @@ class AsyncShardElection(AsyncLeaderElection):
 
         Unlike `run`, this raises the store's refusals: the partitioner retries and logs them for all shards together.
         """
+        # The base class stands for election again and again. It calls `_call_function` in each term, and `_pause`
+        # between terms.
         await self._serve(function, on_term)
 
     def let_go(self, timeout_s: float | None, *, may_come_back: bool) -> None:
@@ -70,6 +73,8 @@ class AsyncShardElection(AsyncLeaderElection):
                 rolled back.
         """
         if may_come_back:
+            # The base class reads this. Without it, it rolls nothing back after a stop, since the program may still
+            # commit.
             self._may_come_back = True
         if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
             self._begin_stop(timeout_s)
@@ -92,6 +97,8 @@ class AsyncShardElection(AsyncLeaderElection):
         longest pause: after a shared outage, each member then has its shards again before the first one helps.
         """
         began_at = clock.now()
+        # The call counts as working once it has lasted twice as long as the last one, plus `ERROR_PAUSE_S`, the
+        # longest pause after an error. If it fails, `_pause` may begin the offer again.
         counts_as_working_at = began_at + 2 * self._last_call_s + ERROR_PAUSE_S
         self._offered_until = min(self._offered_until, counts_as_working_at)
         longest_pause_s = await super()._call_function(function, term, failures)
@@ -128,8 +135,11 @@ class AsyncShardElection(AsyncLeaderElection):
         token = None
         while self.is_offered and not self._stopped.is_set():
             holder = await self._store.holder(Deadline(_READ_LEADER_TIMEOUT_S))
+            # Each term has its own token, so another token than at the first read means that the helper's term has
+            # ended.
             if holder is None or token not in (None, holder.token):
                 return
             token = holder.token
+            # With N offered shards, each checks every N seconds, but at least every `ERROR_PAUSE_S`.
             pause_s = min(max(1, len(self._member.offered)), ERROR_PAUSE_S)
             await self._stopped.wait(max(0.0, min(pause_s, self._offered_until - clock.now())))

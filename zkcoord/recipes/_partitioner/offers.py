@@ -49,15 +49,18 @@ def shards_offered_to(member_id: str, owners: Mapping[int, str], members: Mappin
     # helper, and is the one that members of release 2.3.0 choose.
     if 2 * len(offered_bits_by_member) > len(members):
         shard_counts = Counter(owners.values())
+        # Keep only the sick members, which offer more than half of their own shards.
         offered_bits_by_member = {
             member: bits
             for member, bits in offered_bits_by_member.items()
             if 2 * bits.bit_count() > shard_counts[member]
         }
     helpers = sorted(members.keys() - offered_bits_by_member.keys())
+    # Nobody helps if most members are sick.
     if member_id not in helpers or len(helpers) < len(offered_bits_by_member):
         return set()
     # Deal out all shards of the helped members, so that no shard changes its helper when another begins to fail.
     shards_of_helped = [number for number, owner in owners.items() if owner in offered_bits_by_member]
     dealt_shards = shards_of_helped[helpers.index(member_id) :: len(helpers)]
+    # Of the shards dealt to this member, return those whose bit is set in their owner's offer.
     return {number for number in dealt_shards if offered_bits_by_member[owners[number]] >> number & 1}

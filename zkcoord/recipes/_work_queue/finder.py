@@ -9,6 +9,10 @@ share. An item is *free* if it has no claim and its delay has passed.
 A *listing* is the cached and watched list of a directory's children. A *claimer* is one call that searches for an
 item. A *pool* is the workers of one call of the queue's ``run``. An *old item* is one that version 1 of the queue
 has put directly into ``PATH/items``.
+
+A listing is *outdated* once a change is known, and *due* when it should be read again: soon after a change, and
+regularly without one. To *ack* a claim is to finish its item. To *nack* it is to end the claim without that. An item
+that has used up its attempts is moved to the *dead letters*.
 """
 
 import os
@@ -70,6 +74,8 @@ class ItemFinder:
         self._shared_revalidation = SharedRead()
         # The claims that this object is writing now, by the item's name.
         self._pending_claims: dict[str, ItemClaim] = {}
+        # With ``small=0``, claims are not listed again at each change, but only after a pause, unless there were
+        # none.
         self._claims_listing = ChildrenCache(f"{self._path}/claims", self.wake, small=0)
         self._priorities = ChildrenCache(f"{self._path}/items", self.wake)
         # The listings of the items, by the name of their priority's directory.
@@ -88,6 +94,7 @@ class ItemFinder:
         """
         began = clock.now()
         deadline = Deadline(timeout)
+        # This is the same deadline, except that a timeout of 0 gets the time for one try.
         search_deadline = Deadline.for_try(timeout, self._layout.client)
         client = Coordinator.of(self._layout.client)
         claimer = Claimer(self.waiters)
@@ -98,6 +105,7 @@ class ItemFinder:
         )
         try:
             while True:
+                # Join the waiters before the search, so that a change during the search still sets `claimer.woken`.
                 claimer.join()
                 searched_at = clock.wall()
                 try:
@@ -115,6 +123,8 @@ class ItemFinder:
                 if deadline.is_over:
                     detail = _NO_ITEM_TEXT if has_searched and not self.may_have_item() else _UNFINISHED_TEXT
                     timeout_error = WaitTimeoutError(self._path, clock.now() - began, detail)
+                    # `error_for` returns this error if the servers answer, and otherwise that of an outage or a
+                    # closed client.
                     raise Coordinator.of(self._layout.client).error_for(timeout_error)
                 # The first waiter searches for all. The others search only in case it hangs.
                 wait_s = (
@@ -129,6 +139,7 @@ class ItemFinder:
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = Claimer(self.waiters)
+        # Search in the cached listings first, and then in listings that are newer than this call.
         if claimed := self.claim_first_free(claimer, deadline, 0.0):
             return claimed
         return self.claim_first_free(claimer, deadline, began)
@@ -171,6 +182,8 @@ class ItemFinder:
         Raises:
             AcquireCancelledError: the queue was closed, or the claimer's pool was stopped.
         """
+        # The caller may be inside the ``with`` block of a claim that it knows to be lost. Delete that claim, or the
+        # caller might wait for its own item.
         self._claims.nack_callers_lost_claims()
         refusals = 0
         while True:
@@ -189,6 +202,7 @@ class ItemFinder:
                     raise
             except ZkCoordError as error:
                 refusals += 1
+                # This pauses if the server refuses only for now, as with a full disk. It raises any other error.
                 znodes.wait_out(error, refusals, timeout=deadline)
                 since = clock.now()  # the refused item counts as claimed until the next listing
             finally:
@@ -223,18 +237,23 @@ class ItemFinder:
         # Without competing consumers, the changes are this object's own, so some listings can be skipped. If that
         # guess is wrong, one claim fails.
         is_alone = not since and holds_read_lock and began >= self._contended_until
+        # One round trip confirms the listings that are old but unchanged. Each `read` below then lists only if it
+        # must.
         ChildrenCache.revalidate(self._all_listings(), since, self._shared_revalidation, **call_options)
         if not holds_read_lock:  # after a loss of the lock, this object's own claims are gone
             ChildrenCache.revalidate([self._claims_listing], began, self._shared_revalidation, **call_options)
         if self._claims_listing.names or not is_alone:
             self._claims_listing.read(since if holds_read_lock else began, **call_options)
         self._priorities.read(since, **call_options)
+        # This converts the old items that nobody has claimed, and returns whether any old item is gone now.
         if move_old(
             self._path, "items", self._priorities.names, self._layout.client, call_options["timeout"]
         ):
             since = clock.now()
             self._priorities.mark_changed()
             self._priorities.read(since, **call_options)
+        # An old item that is still claimed stays among the priorities, and gets a listing like them. Drop the
+        # listings of old items that are gone.
         for name in filter(parse_old, {*self._listings} - self._priorities.names):
             self._listings.pop(name, None)
         for name in sorted(self._priorities.names):
@@ -245,11 +264,14 @@ class ItemFinder:
                 is_alone and listing.has_known_free_item(self._claims_listing.names | {*self._pending_claims})
             ):
                 listing.read(since, **call_options)
-            if not listing.names and parse_old(name):  # the listing of an old item watches its claim
+            # The only child of an old item is its claim. If that has gone, the next search can convert the item.
+            if not listing.names and parse_old(name):
                 self.wake()
+            # `pick` chooses among the first `_spread` items that are due, and are not among these names.
             while entry := listing.pick(self._claims_listing.names | {*self._pending_claims}, self._spread):
                 if claimed := self._claim(claimer, entry, listing, deadline):
                     return claimed
+                # The claim has failed. This lists the items again only if a listing is due.
                 listing.read(0.0, **call_options)
         return None
 
@@ -265,6 +287,7 @@ class ItemFinder:
         self._check_not_stopped(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
+        # The result has the grant of the read lock, and is set when that is lost or the queue is closed.
         loss_signal = self._claims.acquire_read_lock(
             self._request_deadline(deadline).within(self._request_timeout_s() / 2)
         )
@@ -279,15 +302,18 @@ class ItemFinder:
             if self._pending_claims.setdefault(entry.name, claimed) is not claimed:
                 return None
             if len(self._pending_claims) < MAX_CONCURRENT_CLAIMS:
-                claimer.leave()  # only now, or the next waiter would pick the same item
+                # Leaving the waiters wakes the next one. Do so only now, or that waiter would pick the same item.
+                claimer.leave()
             if not self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
                 self._spread = min(2 * self._spread, MAX_SPREAD)  # other consumers try the same items
                 self._contended_until = clock.now() + RELIST_INTERVAL_S
                 return None
             self._spread = max(1, self._spread * 9 // 10)
+            # If the item had no attempt left, `try_claim` has moved it to the dead letters, which ends the claim.
             return None if claimed.is_acked_or_nacked else claimed
         except BaseException as error:
-            claimed.is_handed_back = True  # no work has begun
+            # No work has begun, so the item has not failed. The claim may exist, and is deleted in the background.
+            claimed.is_handed_back = True
             self._claims.nack_later(claimed)
             if not isinstance(error, (ConfigError, TransactionError)):
                 raise
@@ -295,11 +321,14 @@ class ItemFinder:
                 raise  # otherwise the pool would skip every item for good
             event = as_event("queue.claim_refused", path=self._path, item=entry.id, error=str(error))
             log.warning("%s: cannot work on %s: %s", self._path, entry.name, error, extra=event)
+            # `pick` skips the names in `done`.
             listing.done.add(entry.name)
             return None
         finally:
             if self._pending_claims.get(entry.name) is claimed:
                 try:
+                    # Whatever the outcome, the item counts as claimed until the next listing, so the search moves
+                    # on.
                     self._claims_listing.set_present(entry.name, is_present=True)
                 finally:
                     del self._pending_claims[entry.name]

@@ -70,7 +70,8 @@ class SessionChanges:
     It takes the place of the grant in an `AcquireId`, but it is no lock, and no transaction keeps it.
     """
 
-    _may_be_kept = False  # `AcquireId` reads this attribute of a grant
+    # A transaction may keep an ordinary lock until its commit, but not a call. `AcquireId` reads this of a grant.
+    _may_be_kept = False
     _acquire_id: AcquireId | None = None  # of the running attempt; None if SQLAlchemy was not imported
     _own_roots: Any = ()  # the roots that the call's attempts have begun
 
@@ -84,15 +85,20 @@ class SessionChanges:
         self._outer = current_session_changes.get()
         current_session_changes.set(self)
         if "sqlalchemy" in sys.modules:
+            # From now on, the sessions and connections that are used under an id are recorded in its `request_context`.
             install_hooks()
             self._own_roots = WeakSet(root for root in self._own_roots if root.is_active)
             for transaction, root in _open_transactions(
                 getattr(root, "session", None) or root.connection for root in self._own_roots
             ):
-                # If another task has used or changed it between two attempts, it is no longer the call's own.
+                # If another task has used or changed it between two attempts, it is no longer the call's own. The value
+                # None stands for a request whose last use was under no id.
                 if None in transaction.acquire_id_by_request.values() or transaction.is_changed():
                     self._own_roots.discard(root)
+            # Creating the id puts the calling code under it.
             self._acquire_id = AcquireId(self)
+            # Without an argument, `used_since` returns all that this request has used, also under outer calls and
+            # locks.
             used = _open_transactions(self._acquire_id.request_context.used_since())
             # The roots that already have changes of an outer call.
             self._roots_changed_by_callers = WeakSet(
@@ -102,6 +108,8 @@ class SessionChanges:
             for session in all_sessions() if _calls_before_orm and has_orm() else ():
                 if not session._is_clean() and vars(session).get(TRANSACTION_ATTRIBUTE) not in _suspected:
                     self._roots_changed_by_callers.add(session.get_transaction() or session)
+            # An earlier call with this path or thread may have changed these transactions unseen. If this call uses
+            # one, that raises `ConfigError` once, and the call fails with known changes, which its loop rolls back.
             for transaction, paths_and_threads in _suspected.items():
                 if paths_and_threads & {self._path, current_thread()}:
                     transaction.suspected_requests.add(self._acquire_id.request_context)
@@ -122,6 +130,7 @@ class SessionChanges:
         """Return whether the current attempt has made a connection, on the call's own task or thread."""
         if self._acquire_id is None or connection not in creators:
             return False
+        # `creators` has the request that has made a session or connection, and the id under which it did so.
         creator, created_under = creators[connection]
         return creator == self._acquire_id.request_context.request and _is_under(
             created_under, self._acquire_id
@@ -171,7 +180,9 @@ class SessionChanges:
                 reason_by_owner[transaction.owner] = (
                     "is unknown, since the ORM was first imported during the call"
                 )
-                # Other tasks may have worked there unseen, and a rollback would drop their rows.
+                # Remember the transaction, so that a later call of this loop or thread can have it rolled back (see
+                # `__enter__`). Not in a task: other tasks may have worked there unseen, and a rollback would drop their
+                # rows. `install_hooks` returns whether the uses of sessions are tracked from now on.
                 if not has_caller and running_task() is None and install_hooks():
                     _suspected.setdefault(transaction, set()).update((self._path, current_thread()))
         return {
@@ -188,6 +199,7 @@ class SessionChanges:
 
         Return None to do nothing, an empty string to roll back, or else the reason why it must not be rolled back.
         """
+        # A connection's root is removed from `acquire_id_at_begin` once code under no id uses it.
         is_own = root in self._own_roots and root in acquire_id_at_begin
         # The call may have ended its own transaction, and another request may have begun this one on the same owner.
         is_used = (
@@ -245,6 +257,8 @@ def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: A
     """
     creator = _other_creator(transaction, acquire_id)
     other_users = _other_users(transaction)
+    # Whether an explicit ``begin()`` has opened it. A connection does not record that, so it is assumed if the root is
+    # missing from `acquire_id_at_begin`, which has the roots that a statement has begun.
     is_in_block = (
         root.origin.name == "BEGIN"
         if transaction.owner_kind == "session"
@@ -269,6 +283,7 @@ def _why_shared(transaction: SqlAlchemyTransaction, root: Any, acquire_id: Acqui
         return "is in use by another task or thread"
     if transaction.owner_kind == "connection":
         return "has been joined by a session" if is_joined_by_session(root.connection) else ""
+    # `will_commit` is False if the session's changes wait for the commit of a connection, and not for its own.
     if root.session.is_active and not will_commit(root.session):
         return "has joined the transaction of a Connection, as in a test"
     # After a rollback inside the block of ``begin()`` or ``begin_nested()``, each later use of the session would fail.
@@ -293,6 +308,7 @@ def _other_creator(transaction: SqlAlchemyTransaction, acquire_id: AcquireId) ->
     creator, created_under = creators.get(owner, (None, None))
     is_other = (
         creator
+        # `is_running` is None if that is unknown, as for a plain thread.
         and creator.is_running is not False
         and current_request() not in (creator, *transaction.acquire_id_by_request)
     )
@@ -322,6 +338,8 @@ def _other_users(transaction: SqlAlchemyTransaction) -> dict[AppRequest, Acquire
 def _is_under(inner: AcquireId | None, outer: AcquireId) -> bool:
     """Return whether code that runs under `inner` also runs under `outer`."""
     chain = () if inner is None else inner.with_outer_ids()
+    # The chain has `inner`, and the ids under which its request and the outer ones were started. The ids of one request
+    # share a context, and a later id has a larger number.
     return any(
         link.request_context is outer.request_context and link.number >= outer.number for link in chain
     )
@@ -344,6 +362,7 @@ def _open_transactions(owners: Iterable[Any]) -> list[tuple[SqlAlchemyTransactio
     transactions: list[tuple[SqlAlchemyTransaction, Any]] = []
     for owner in owners:
         root = owner.get_transaction()
+        # Only the root of a session has this attribute. `of` returns its tracking object, and creates one if necessary.
         if hasattr(root, "session"):
             transactions.append((SessionKeepingTransaction.of(root), root))
         elif (tracked := vars(owner).get(TRANSACTION_ATTRIBUTE)) and tracked.owner is owner:

@@ -19,6 +19,7 @@ def load_authorities(context: ssl.SSLContext, ca: str) -> None:
     Raises:
         ConfigError: the file cannot be loaded, or OpenSSL would silently skip a part of it.
     """
+    # `read_file` raises `ConfigError` if the file cannot be read. Its first argument names the setting in that error.
     data = settings.read_file("ca", ca)
     message_start = f"ca={ca!r} is not a PEM file with certificates: it"
     if flaw := _describe_flaw(data):
@@ -52,6 +53,7 @@ def load_identity(context: ssl.SSLContext, certfile: str, keyfile: str, password
             raise ConfigError(f"{message}: {name} {flaw}")
     if b"ENCRYPTED" in key:
         message += ", or keyfile_password does not match"
+        # Stray characters are what an env-file or an editor has left in the value, such as a quote or a space.
         if isinstance(password, str) and (stray := settings.describe_stray_characters(password)):
             message += f" (it has {stray})"
     raise ConfigError(f"{message}: {problem}")
@@ -87,6 +89,7 @@ def _describe_flaw(data: bytes) -> str:
     ):
         if re.search(pattern, data):
             return description
+    # Count the intact BEGIN lines. OpenSSL silently skips a part whose BEGIN line it does not recognize.
     begin_lines = re.findall(rb"(?m)^-----BEGIN [A-Z0-9 #]+-----\s*?$", data)
     if len(begin_lines) < len(re.findall(rb"-----END|END CERTIFICATE", data)):
         return "has an -----END whose line -----BEGIN is missing or damaged"

@@ -64,12 +64,15 @@ class SemaphoreWatchPlan:
 
     def choose_watches(self, blocked: Blocked) -> tuple[str, ...]:
         """Join or leave the chain according to what blocks the waiter now, and return the members to watch."""
+        # `blocked.name` is the nearest member ahead, and `also_watch` has the other blocking members, so there is one
+        # more in all. `blocked.waiters` is the number of members ahead that are waiting themselves.
         if len(blocked.also_watch) < MAX_DIRECT_WATCHES or (
             blocked.waiters and blocked.name in self.non_notifying_members
         ):
             self.decision = None
             return blocked.name, *blocked.also_watch
         self.decision = blocked
+        # Only the first waiter gets here behind a non-notifying member, and it watches the children anyway.
         return () if blocked.name in self.non_notifying_members else (blocked.name,)
 
 
@@ -80,10 +83,13 @@ def must_notify_successor(children: Sequence[str], me: str, limit: int, has_wait
     If `me` has not waited, that can only happen through releases between its create and its list. So in that
     case, a semaphore that is at most half full saves the write.
     """
+    # No chain forms under so small a limit, and nobody needs a notification if no member is behind `me`. A name ends
+    # with its sequence number.
     if limit <= MAX_DIRECT_WATCHES or all(
         name[-SEQUENCE_DIGITS:] <= me[-SEQUENCE_DIGITS:] for name in children
     ):
         return False
+    # `parse` returns None for a child that is no member.
     return has_waited or 2 * sum(parsed.weight for name in children if (parsed := parse(name))) > limit
 
 
@@ -105,6 +111,8 @@ def find_grantable_waiters(
     for _, weight, name in queue:
         taken += weight
         if name in mine and taken > limit:
+            # The excess permits must be freed, and no member ahead frees more than `heaviest`. So at least this many
+            # must go.
             return granted, 0 if granted else math.ceil((taken - limit) / heaviest)
         if name in mine:
             granted.append(name)
