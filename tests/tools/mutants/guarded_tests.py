@@ -325,28 +325,28 @@ GUARDED = {
     },
     guards.OWN_LIMITS: {
         "tests/stores/zookeeper/session/faults/test_joined.py": {
-            "test_only_some_tasks_ask_for_their_places_at_once": "assert MOST_JOINING ==",
+            "test_only_some_tasks_ask_for_their_places_at_once": "assert MAX_JOINING_TASKS ==",
         },
         "tests/stores/zookeeper/session/test_crowds.py": {
-            "test_threads_join_a_few_at_a_time_and_hinder_no_other_lock": "<= 2 * MOST_THREADS",
+            "test_threads_join_a_few_at_a_time_and_hinder_no_other_lock": "<= 2 * MAX_JOINING_THREADS",
         },
         "tests/stores/zookeeper/session/test_session_size.py": {
             "test_threads_do_not_pass_the_limit_together": "<= 3",
         },
         "tests/stores/leases/test_local_queue.py": {
-            "test_threads_are_granted_in_order_and_only_a_few_wait_on_the_store": "assert 1 + FEW ==",
-            "test_idle_waiters_cost_no_more_than_a_few": "assert requests(FEW)",
-            "test_another_process_waits_only_for_a_few_of_a_crowd": "assert FEW ==",
+            "test_threads_are_granted_in_order_and_only_a_few_wait_on_the_store": "assert 1 + MAX_ACTIVE ==",
+            "test_idle_waiters_cost_no_more_than_a_few": "assert requests(MAX_ACTIVE)",
+            "test_another_process_waits_only_for_a_few_of_a_crowd": "assert MAX_ACTIVE ==",
         },
         "tests/stores/redis/test_on_the_loop.py": {
-            "test_loops_and_threads_exclude_each_other_within_the_limit_of_connections": "<= MOST_CONNECTIONS",
+            "test_loops_and_threads_exclude_each_other_within_the_limit_of_connections": "<= MAX_CONNECTIONS",
         },
         "tests/stores/redis/test_redlock.py": {
             "test_each_server_has_eight_connections_at_most": "most <= 8",
         },
         "tests/stores/leases/test_stores.py": {
             "test_many_holds_and_waiters_need_few_threads_and_connections": (
-                "assert threading.active_count() | <= MOST_CONNECTIONS"
+                "assert threading.active_count() | <= MAX_CONNECTIONS"
             ),
         },
         "tests/recipes/jobs/test_hung_and_crowded.py": {
