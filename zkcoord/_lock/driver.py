@@ -1,5 +1,9 @@
 """
 `Driver` describes a kind of store, such as ZooKeeper or Redis: which clients are meant for it, and what it can do.
+
+A *store* is the server that keeps the locks. A *client* is what the user passes as ``client=``, such as a URL or an
+object of the store's library. A *recipe* is a tool that is built on a store, such as an election or a job. A *grant* is
+what an acquire of a lock returns. A *dialect* is a way to name a lock's znodes, such as Curator's.
 """
 
 from abc import ABC, abstractmethod

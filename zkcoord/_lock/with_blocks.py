@@ -72,17 +72,20 @@ class WithBlock:
         self.exit_watch = exit_watch
         self.leaving: dict[str, object] = {}
         try:
+            # Frame 1 is the enter method, and frame 2 is its caller.
             frame = sys._getframe(2)
         except ValueError:  # called from C code, as by `gevent.spawn`
             return
         code = frame.f_code
         self.call_site = id(frame), code
-        if is_awaited:
+        if is_awaited:  # the block is entered by ``__aenter__``
             self.instruction = frame.f_lasti
             self.carriers = _carriers(frame, is_awaited)
         elif exit_watch is not None and code.co_name not in _MANAGER_METHODS:
+            # An ordinary ``with`` statement, whose own frame will exit it. Rule 2 needs no carriers.
             self.instruction = frame.f_lasti
         else:
+            # The block is entered by hand, or by a method of a wrapper or an exit stack.
             self.carriers = _carriers(frame)
             self.within = running_task() or running_greenlet()
 
@@ -118,7 +121,7 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
         newest_first = list(key_by_block)
         matches = newest_first
         if len(newest_first) > 1:
-            frame = sys._getframe(1).f_back
+            frame = sys._getframe(1).f_back  # the caller of the exit method
             matches = _blocks_of_frame(newest_first, runner, frame) or _blocks_of_carriers_or_runner(
                 newest_first, runner, frame
             )
@@ -126,6 +129,7 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
             (key_by_block[block], block) for block in (matches + newest_first if may_exit_any else matches)
         ]
     for key, block in candidates:
+        # Claim the first block that no other thread or task has claimed.
         if block.leaving.setdefault("by", runner) == runner:
             return [key]
     return []
@@ -152,6 +156,8 @@ def _blocks_of_frame(blocks: list[WithBlock], runner: object, frame: FrameType |
     code = frame.f_code
     call_site = id(frame), code
     matches = [block for block in blocks if block.call_site == call_site and block.instruction is not None]
+    # A ``with`` statement exits at another instruction than it enters. One instruction does both only in a loop, or in
+    # a helper that calls whichever method it is given.
     matches = [
         block
         for block in matches
@@ -165,6 +171,8 @@ def _blocks_of_frame(blocks: list[WithBlock], runner: object, frame: FrameType |
         or isinstance(sys.exception(), GeneratorExit)
     ):
         return matches
+    # Some matches were entered by other runners. If this runner has entered a block in the same function, those are
+    # taken for blocks of earlier frames at this address.
     has_entered_here = any(
         block.entered_by == runner and block.call_site and block.call_site[1] is code for block in blocks
     )
@@ -216,9 +224,11 @@ def _blocks_of_carriers_or_runner(
         return sorted(runners_blocks, key=lambda block: block.is_in_generator)
     related = [block for block in blocks if len(shared_carriers[block]) == max_shared]
     if runners_related := [block for block in related if block.entered_by == runner]:
+        # Among the runner's blocks, those of the current task or greenlet come first.
         within = running_task() or running_greenlet()
         return sorted(runners_related, key=lambda block: block.within != within)
-    # Only generators are shared. One that exits by hand may just have the address of an ended generator.
+    # Only generators are shared, whose carriers are tuples. A generator that exits by hand may just have the address of
+    # an ended generator, so the runner's own blocks are preferred.
     if is_by_hand and all(isinstance(carrier, tuple) for carrier in shared_carriers[related[0]]):
         return sorted(runners_blocks, key=lambda block: block.is_in_generator) or related
     if any(
@@ -229,6 +239,8 @@ def _blocks_of_carriers_or_runner(
     # through another of the wrapper's methods.
     if len(related) > 1:
         return runners_blocks
+    # Another runner has entered the only related block. The exit ends that block, unless the runner has a block of its
+    # own without carriers that nothing else will exit.
     running_call_sites = current_call_sites()
     plain_blocks = [block for block in runners_blocks if not (block.carriers or block.is_in_generator)]
     # A ``with`` statement whose frame is still on the stack will exit its block itself.

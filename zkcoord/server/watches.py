@@ -159,6 +159,7 @@ class WatchManager:
 
     def remove(self, path: str, type_: WatcherType, watcher: int) -> bool:
         """Handle removeWatches: remove a connection's watches of this type from a path; False if it had none."""
+        # A list, not a generator: `any` must not stop before the second table has lost its watch too.
         return any([table.remove(path, watcher) for table in self._tables(type_)])
 
     def contains(self, path: str, type_: WatcherType) -> bool:
@@ -181,6 +182,7 @@ class WatchManager:
         This removes one-shot watches, even if an ACL then prevents the event from being sent.
         """
         to_send: list[WatchEvent] = []
+        # Each event is the creation of a node, its deletion, or a change of its data.
         for type_, path, acl, parent_acl in events:
             watchers = self.data.fire(path, type_)
             to_send += [WatchEvent(watcher, type_, path, acl) for watcher in watchers]
@@ -210,6 +212,8 @@ class WatchManager:
         gets an event instead of the one-shot watch. Watches with a mode are restored without events.
         """
         missed: list[WatchEvent] = []
+        # `data` has the watches on the data of nodes that existed, `exist` those on nodes that were missing, and
+        # `child` those on lists of children.
         for path in request.data:
             node = tree.find(path)
             if node is None:

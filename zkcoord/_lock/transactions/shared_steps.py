@@ -33,10 +33,13 @@ def prepare_transaction(grant: TransactionGrant, connection: object, session: An
     check_not_autocommit(connection)
     if session is not None:
         for session_connection in own_connections(session):
-            # The session may have taken over an older transaction.
+            # The session may have taken over an older transaction. This raises if that still reads the rows from before
+            # the lock was granted.
             check_snapshot(session_connection, grant._hold.granted_at)
+        # The session chooses a database for each statement, so it has no default connection to fence.
         if default_bind(session) is None:
             return
+    # Only the grant of a lock in a SQL database has a fence. `check` raises `GrantLostError` if the lock is lost.
     if grant._has_fence and is_on_sqlite(connection):
         grant.check()
         fence(grant, connection)
@@ -49,15 +52,20 @@ def fence_default_connection(grant: TransactionGrant, connection: object, sessio
     Return that connection of the session if it was fenced; otherwise None. This comes before the flush, which may take
     long: the database then keeps the lock, even after its lease.
     """
-    is_core = hasattr(connection, "exec_driver_sql")
+    is_core = hasattr(connection, "exec_driver_sql")  # a ``Connection`` of SQLAlchemy
+    # This raises if the lock is lost. The second argument allows one exception: the lease has expired during this
+    # transaction's own write to the lock's SQLite file, which has kept all other clients out.
     check_held([grant], connection if is_core else session)
     if session is None:
+        # This raises if an earlier error has aborted the transaction on PostgreSQL, whose commit would silently roll
+        # back.
         check_not_aborted(connection)
+        # `fence` returns False and does nothing unless the lock is stored in the connection's database.
         fence(grant, connection)
     elif grant._has_fence and default_bind(session) is not None:
         default = session.connection()
-        # If the fence is refused, `checking_commit` decides. Only a transaction of the session's own is fenced: a
-        # test's outer transaction would keep the lock's row for good.
+        # If the fence is refused, `checking_commit` decides. Only a transaction that the session has begun or will
+        # commit is fenced: a test's outer transaction would keep the lock's row for good.
         with suppress(ConfigError):
             return default if default in own_connections(session) and fence(grant, default) else None
     return None
@@ -76,6 +84,7 @@ def checking_commit(grant: TransactionGrant, session: Any, fenced: object) -> Ab
         # Check only once: an overridden `commit` may continue in a second transaction, where an error would wrongly say
         # that nothing was committed. Skip a listener's own savepoint, where an error might undo only that part.
         if not (is_checked or session.in_nested_transaction()):
+            # `check_commit` calls the function after its flush, whose listeners may have released the grant.
             check_commit(session, lambda: [] if grant.is_released else [grant], fences=True, fenced=fenced)
             is_checked = True
 

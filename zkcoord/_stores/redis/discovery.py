@@ -36,11 +36,14 @@ def with_own_sentinels(pool: Any) -> Any:
     import redis
 
     users_sentinel = pool.sentinel_manager
+    # A proxy is what redis-py gives its connections in place of the Sentinel pool for threads. A callable among the
+    # ``Sentinel``'s own attributes is taken for a patched method.
     is_plain = (
         (type(pool), type(users_sentinel)) == (redis.sentinel.SentinelConnectionPoolProxy, redis.Sentinel)
         and not any(map(callable, [*vars(users_sentinel).values()]))
         and all(type(client) is redis.Redis for client in users_sentinel.sentinels)
     )
+    # A pool for asyncio cannot be used by threads, so it is always replaced.
     if is_plain or isinstance(pool, redis.asyncio.SentinelConnectionPool):
         return redis.SentinelConnectionPool(
             pool.service_name, _Sentinels(users_sentinel), is_master=pool.is_master
@@ -64,6 +67,7 @@ class _Sentinels:
         """Ask the sentinels for the master's address, and remember which sentinel has replied."""
         search = self._new_sentinel()
         master: Address = search.discover_master(service_name)
+        # redis-py has moved the client that replied to the front of the list.
         _replied_at[search.sentinels[0]] = clock.now()
         return master
 
@@ -72,6 +76,7 @@ class _Sentinels:
 
     def _copy_of(self, client: Any) -> Any:
         """Return the copy of one of the user's clients; a new one if its settings have changed."""
+        # The key is a text that is equal for clients with the same server and settings.
         key = settings_of(client).key
         cached = _copies.get(client)
         if cached is None or cached[0] != key:
@@ -105,6 +110,7 @@ def _copy_client(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
     """
     import redis
 
+    # `settings` has a connection class for threads, and its arguments as `options`.
     settings = settings_of(client)
     users_options = client.connection_pool.connection_kwargs
     default_parameters = signature_of(redis.Redis.__init__).parameters
@@ -115,6 +121,8 @@ def _copy_client(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
         else None
         for name in _TIMEOUTS
     )
+    # Without a chosen timeout for connecting, use the chosen one for replies, or else zkcoord's. Never exceed
+    # redis-py's default, if it has one.
     connect_timeout_s = connect_timeout_s or min(
         reply_timeout_s or SENTINEL_TIMEOUT_S, users_options.get("socket_connect_timeout") or inf
     )
@@ -125,6 +133,7 @@ def _copy_client(client: Any, sentinel_kwargs: dict[str, Any]) -> Any:
         "socket_timeout": users_options.get("socket_timeout"),
         "socket_connect_timeout": connect_timeout_s,
     }
+    # If the user has chosen no timeout for replies, let TCP detect a dead host. A "path" means a Unix socket.
     if not reply_timeout_s and "path" not in options and has_tcp_user_timeout():
         # A slow sentinel's host acknowledges packets, and a dead one does not. This timeout also applies to a connect.
         tcp_timeout_ms = int(1000 * max(DEAD_HOST_TIMEOUT_S, connect_timeout_s))

@@ -52,6 +52,7 @@ def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) ->
         for name in paths_by_lock
         for path in paths_by_lock[name]
     }
+    # `changed` is the time of the last write. The database has times in µs, and a `StoredRecord` in ms.
     records = {
         (lock, key): StoredRecord(unescape_bytes(data), version, changed // 1000)
         for lock, key, data, version, changed in _rows(connection, "records", [*paths])
@@ -79,14 +80,18 @@ def snapshot_of(rows: Sequence[Any]) -> RecordsSnapshot:
 
 def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]:
     """Return the queue of each of these locks by path, with the descriptions of the members of all shared locks."""
-    # The holder's row has the lock's name. Those of its waiters have a negative token that stands for the lock.
+    # The holder's row has the lock's name. Those of its waiters have a negative token that stands for the lock: a hash
+    # of its path, which `_waiter_values` returns as "line" for any owner.
     pairs = [(_stored_name(name), _waiter_values(name, "")["line"]) for name in names]
+    # Each lock's path, both by its stored name and by the token of its waiters.
     name_of = {key: name for name, pair in zip(names, pairs, strict=True) for key in pair}
     members: dict[str, dict[str, QueueEntry]] = {name: {} for name in names}
     clocks: dict[str, int] = {}
     for key, owner, data, token, ticket, until, now_us in _rows(connection, "queues", pairs):
         name = name_of[token if token < 0 else key]
         remaining_s = (float(until) - float(now_us)) / 1e6
+        # The third and fourth fields are the fencing token, which is 0 for a waiter, and the sequence number, which is
+        # 0 for a holder.
         member = QueueEntry(
             owner, data.encode(), max(token, 0), int(ticket) if token < 0 else 0, remaining_s=remaining_s
         )
@@ -95,6 +100,7 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
     participant_lists = [
         queue[SHARED_OWNER].data.decode() for queue in members.values() if SHARED_OWNER in queue
     ]
+    # The name of a description's row is "~" and the member's id. `owners_in` returns the ids in a list of members.
     keys = [
         (f"~{owner}", None) for participant_list in participant_lists for owner in owners_in(participant_list)
     ]
@@ -112,9 +118,12 @@ def _rows(connection: Any, statement: str, pairs: Sequence[tuple[str, object]]) 
     for start in range(0, len(pairs), _LIST_SIZES[-1]):
         chunk = pairs[start : start + _LIST_SIZES[-1]]
         size = next(size for size in _LIST_SIZES if size >= len(chunk))
+        # `Statements.run` needs a lock's name by which a batch sorts its statements. These belong to no single lock.
         values: dict[str, Any] = {"name": ""}
         for number in range(size):
             values[f"n{number}"], values[f"o{number}"] = chunk[min(number, len(chunk) - 1)]
+        # The first wrapper turns the error for a missing table into an empty result. The second avoids that error where
+        # it can, by looking in the server's catalog: the error would fill PostgreSQL's log.
         read = partial(run_if_table_exists, _LISTINGS.run, connection, statement, values, size)
         yield from all_rows(read_if_table_in_catalog(connection, table, read))
 
@@ -122,8 +131,10 @@ def _rows(connection: Any, statement: str, pairs: Sequence[tuple[str, object]]) 
 def _parts(driver_name: str, size: int) -> dict[str, str]:
     """Return all statements and fragments for a driver, with lists of `size` values."""
     pairs = " OR ".join(f"(lock_name = :n{number} AND name = :o{number})" for number in range(size))
+    # `_DIALECTS` has the fragments that differ between databases, such as {now}, by the name of the Python driver.
     overrides = _POSTGRES_OVERRIDES if _DIALECTS[driver_name] is _POSTGRES else {}
     return {**_DIALECTS[driver_name], **_STATEMENTS, **overrides, "pairs": pairs}
 
 
+#: `Statements` replaces each {name} in a statement by the part of that name, and builds {names} and {owners} itself.
 _LISTINGS = Statements(_parts)

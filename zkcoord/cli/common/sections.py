@@ -24,6 +24,8 @@ def write_options(
     `own_sections` has the flags of the command's own sections by title, separated by blanks. An option that is in no
     section comes under "Options".
     """
+    # Each option's row in the help, which is a pair of its flags and its text, by its longest flag. A hidden option has
+    # no row.
     records = {
         max(parameter.opts, key=len): record
         for parameter in command.get_params(context)

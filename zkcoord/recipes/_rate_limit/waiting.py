@@ -52,10 +52,14 @@ class Waiter:
         call = self._call
         shortest_window_s = min(window.per_ms for window in call.windows) / 1000
         max_late_s = max(_MAX_LATE_S, shortest_window_s / 50)
-        self._store.check_caller()  # the writer cannot see this caller's transaction
+        # This raises `ConfigError` if a write would wait for the caller's own database transaction. The writer
+        # cannot see that transaction.
+        self._store.check_caller()
         try:
             while True:
                 booking = self._wait_for_booking()
+                # The stored time is known only roughly on this host's clock. It is not after `start_at`, so the
+                # call may start then. It is hardly before `due_at`, so lateness counts from then.
                 while clock.now() < booking.start_at:
                     self._sleep(self._new_wakeup(), booking.start_at)
                 self._check_until()
@@ -66,6 +70,7 @@ class Waiter:
                 max_late_s *= 2
                 log_missed_start(self._path, late_s)
         except BaseException:
+            # `running` returns the writer that serves this rate limit now, which may be a newer one, or None.
             if writer := self._writer and self._writer.running():
                 if isinstance(call.outcome, Booking):
                     writer.reassign_booking(call.outcome)
@@ -78,6 +83,8 @@ class Waiter:
         call.last_reply_at = clock.now()
         while call.outcome is None:
             self._check_until()
+            # `join` queues the call at the writer that already runs, or else starts this new one. It returns that
+            # writer.
             self._writer = Writer(self._store, self._path).join(call)
             self._wait_in_queue(self._writer)
         if isinstance(call.outcome, Booking):
@@ -96,12 +103,15 @@ class Waiter:
             if self._wait_for_writer(writer, call.deadline_at):
                 return
             writer.wake()  # only a new round can distinguish a full window from an outage
+            # `last_reply_at` is when the store last replied in a round for this call, or when the call began to
+            # wait. `outage` is the error of a later round without a reply, or None.
             give_up_at = call.last_reply_at + writer.reply_timeout_s + _ERROR_GRACE_S
             if call.outage is None:
                 give_up_at = max(give_up_at, clock.now() + _MIN_LAST_ROUND_S)
             if self._wait_for_writer(writer, give_up_at):
                 return
         finally:
+            # `leave` removes the call from the writer's queue, and returns False if the writer has done so first.
             was_queued = writer.leave(call)
             if was_queued:
                 writer.wake()  # the next call may have room
@@ -131,6 +141,9 @@ class Waiter:
             wakeup.wait_until(deadline_at)
             return
         self._check_until()
+        # The user's event has no callback, so it must be polled. After the first interval, a background watcher
+        # does that for all calls, and wakes those whose event is set. `wait_until` returns whether there was a
+        # wake-up.
         first_poll_at = clock.now() + POLL_S
         if wakeup.wait_until(min(deadline_at, first_poll_at)) or deadline_at <= first_poll_at:
             return  # most waits are too short to need the watcher
@@ -151,6 +164,10 @@ class Waiter:
         call = self._call
         if call.outage is not None:
             return _own_copy(call.outage)
+        # `blocked_reason` says why the last round booked nothing although the store replied, as after a lost race
+        # for the write. The writer sleeps at most `MAX_SLEEP_S` between rounds, so an older reply suggests an
+        # outage.
         if call.blocked_reason and clock.now() - call.last_reply_at <= MAX_SLEEP_S + _ERROR_GRACE_S:
             return RateLimitError(self._path, call.timeout_s, 0.0, call.blocked_reason)
+        # True is `maybe_applied`: the request may still have taken effect.
         return ConnectionLostError("the server did not answer in time", True, note=self._path)

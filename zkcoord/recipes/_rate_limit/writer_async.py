@@ -4,7 +4,8 @@ The writer of a rate limit: it reads and writes the store for all calls of one p
 A *window* is one limit, such as 100 a minute. The stored *rate record* has the recent starts of all processes, and
 a *claim* for each process that waits, for which the others leave room. A *booking* is a start time that is stored
 for one call. Other records are a *pause*, which delays all new starts, and a *quiet request*, by which a slow
-writer asks the others not to write for a moment.
+writer asks the others not to write for a moment. The records are stored like those of a *reservation*, the recipe
+that gives a limited number of places to names, and are read and written through the same kind of store.
 
 The writer works in *rounds*. A round reads the records, lets a `Plan` decide which calls start when, and stores the
 plan with at most one compare-and-set. Only then does it notify the calls. A writer that loses the race for that
@@ -67,7 +68,14 @@ _CONTENDED_TEXT = "too many other processes write its record"
 
 class AsyncWriter(AsyncSharedWorker):
     """
-    Gives each call a booking or an error. It refuses a call in the first round that ends after the call's timeout.
+    Gives each call a booking or an error.
+
+    A call that cannot be booked is refused by the first round that plans after the call's timeout, and does not end
+    early.
+
+    The base class calls `_serve` in the background for as long as `_calls`, the queue of waiting calls, is not
+    empty. Its `leave` removes a call from that queue, and returns whether it was there. Its `wake` sets the event
+    `_wakeup`. Its `_key` is the same for all writers that this process uses in turn for the same calls.
 
     Attributes:
         reply_timeout_s: the seconds that the store may take to reply to a request.
@@ -123,6 +131,7 @@ class AsyncWriter(AsyncSharedWorker):
             await self._run_round(calls)
             self._failed_rounds = 0
         except Exception as error:
+            # Under gevent, a signal handler's exception can surface here. This passes it on to the main program.
             signals.forward_to_main_greenlet(error)
             await self._on_error(calls, error)
 
@@ -134,13 +143,16 @@ class AsyncWriter(AsyncSharedWorker):
         loses its race.
         """
         began_at = clock.now()
+        # The purpose "renew" reads the records and the server's time. Unlike "take", it does not check whether the
+        # path is used for something else.
         records_snapshot = await self._store.read_records("renew", self._request_deadline())
         read_at = clock.now()
         snapshot = Snapshot(records_snapshot)
-        if snapshot.stored is None:
+        if snapshot.stored is None:  # there is no rate record yet
             await self._create_record(calls)
             return
         quiet_request = snapshot.quiet_request
+        # The path of a quiet request contains the name of its writer, which need not obey it.
         if quiet_request is not None and self._owner not in quiet_request.path:
             self._record_reply(calls, _CONTENDED_TEXT)
             self._request_quiet_at = inf  # if all writers are slow, they must not all request quiet
@@ -154,12 +166,16 @@ class AsyncWriter(AsyncSharedWorker):
         start_ms_by_call: dict[Call, int] = {}
         for call in calls:
             if call in self._calls:
+                # `needs` is the call's weight in each window. `book` returns the start in milliseconds from the
+                # read, or None if the call is not booked in this round.
                 start_ms = plan.book(call.needs, latest_ms=max(0.0, call.deadline_at - planned_at) * 1000)
                 if start_ms is not None:
                     start_ms_by_call[call] = start_ms
+        # Starts are stored as delays from the write. So `advance` moves all of them earlier by the time that
+        # planning has taken, as far as the first start allows, and returns by how much.
         moved_ms = plan.advance(int((clock.now() - read_at) * 1000))
 
-        data = plan.data()
+        data = plan.data()  # None if nothing needs to be written
         sent_at = clock.now()
         if data and not await self._store.put(snapshot.path, snapshot.stored, data, self._request_deadline()):
             self._record_reply(calls, _CONTENDED_TEXT)
@@ -179,6 +195,7 @@ class AsyncWriter(AsyncSharedWorker):
             expected_at = min(replied_at, max(expected_at, await self._time_of_write(data)))
         for call, start_ms in start_ms_by_call.items():
             delay_s = (start_ms - moved_ms) / 1000
+            # The call may start at the first of these times, and its lateness counts from the second.
             booking = Booking(call.needs, replied_at + delay_s, expected_at + delay_s)
             if not self._finish(call, booking):
                 self.reassign_booking(booking)
@@ -186,6 +203,7 @@ class AsyncWriter(AsyncSharedWorker):
             if call.deadline_at <= planned_at and call in self._calls:
                 self._finish(call, self._refusal(call, plan, read_at))
 
+        # The plan says when to read again. A new call can begin the next round sooner, but only after `gather_s`.
         next_round_at = read_at + plan.next_read_ms / 1000
         gather_s = min(plan.longest_wait_ms / 1000 / 2, _MAX_GATHER_S)
         await _sleep_async(min(read_at + gather_s, next_round_at))
@@ -226,6 +244,7 @@ class AsyncWriter(AsyncSharedWorker):
 
     def _refusal(self, call: Call, plan: Plan, read_at: float) -> RateLimitError:
         """Return the error for a call whose timeout has passed. The times of `plan` count from `read_at`."""
+        # `room_ms` is when the call would have room if nobody else were waiting.
         reason, room_ms = plan.refusal(call.needs)
         if room_ms == inf:  # a pause without an end
             retry_after = call.windows[0].per_ms / 1000
@@ -239,6 +258,7 @@ class AsyncWriter(AsyncSharedWorker):
 
         After an outage, pause before the next round. Each call decides for itself how long it keeps waiting.
         """
+        # A refused login is both a `ConnectionLostError` and a `ConfigError`, and is no outage.
         is_outage = isinstance(error, ConnectionLostError) and not isinstance(error, ConfigError)
         if not is_outage or self._store.is_closed:
             for call in calls:
@@ -267,6 +287,8 @@ class AsyncWriter(AsyncSharedWorker):
         # Long enough for the reply to this write, and for one round.
         quiet_s = min(1.5 * (clock.now() - began_at), MAX_SLEEP_S)
         path = f"{self._path}{QUIET_REQUEST}{self._owner}-{os.urandom(6).hex()}"
+        # All records of a rate limit have the form of a reservation's *place*: a lifetime in milliseconds, a
+        # holder, a token, and a limit of places. This token is a constant, and a limit of 0 would mark a pause.
         data = encode_place(path, ceil(quiet_s * 1000) + 1, new_start_holder(), token=2, places=1)
         await self._store.put(path, None, data, self._request_deadline())
         log_contention(self._path, self._lost_races)
@@ -285,18 +307,23 @@ class AsyncWriter(AsyncSharedWorker):
         written. The new name matters on ZooKeeper, where a record that is created again has its first version
         again: a late write could match that.
         """
+        # Now and then, this deletes the expired records of nearby paths. The shortest timeout limits its time.
         await sweep_sometimes_async(self._store, min(call.timeout_s for call in calls))
         # Wait only briefly for the lock, since another process may add the record meanwhile.
         wait_s = min(_QUEUE_LOCK_STEP_S * self._lost_races, MAX_SLEEP_S)
         deadline = self._request_deadline()
         try:
+            # `answer_by` is how long a slow server may take if `wait_s` is 0. The owner is unique, so that the lock
+            # is never re-entered, and tells a reservation's callers that this one allows 1 place.
             async with self._store.lock(
                 answer_by=deadline, timeout=wait_s, owner=new_queue_owner(1)
             ) as grant:
+                # The purpose "take" also raises `QueueConflictError` if the path is used for something else.
                 snapshot = Snapshot(await self._store.read_records("take", self._request_deadline()))
                 if snapshot.stored is None:
                     path = f"{self._path}{RATE_RECORD}{grant.token}"
-                    data = snapshot.encode([], [], calls[0].windows)
+                    data = snapshot.encode([], [], calls[0].windows)  # no starts and no claims
+                    # This raises `GrantLostError` unless the server finds the lock still held.
                     await self._store.add(grant, path, data, self._request_deadline())
         except AcquireTimeoutError, GrantLostError:
             self._record_reply(

@@ -92,7 +92,9 @@ class PlaceAcquisition:
         self._deadline = deadline
         self._before_write = before_write
         self._deferred_releases = deferred_releases
-        # Until when the call keeps trying for a place that is free, even past its timeout.
+        # Until when the call keeps trying for a place that is free, even past its timeout. `limit_s` is the whole
+        # timeout, and 0 for a non-blocking call. `at_least` returns the later of the deadline and so many seconds
+        # from now.
         self._grace_deadline = deadline.at_least(
             _NON_BLOCKING_GRACE_S if deadline.limit_s == 0 else _MIN_QUEUE_WAIT_S
         )
@@ -124,12 +126,16 @@ class PlaceAcquisition:
             try:
                 return self._continue_while_free(self._acquire_until_timeout())
             except (ConnectionLostError, GrantLostError) as error:
+                # A refused login is both a `ConnectionLostError` and a `ConfigError`, and is not retried.
                 if isinstance(error, ConfigError) or self._store.is_closed:
                     raise
                 outage = error
                 if isinstance(error, GrantLostError):
+                    # The caller knows of no queue lock, so its loss is reported as an outage. True means that the
+                    # write may have been applied.
                     outage = ConnectionLostError("no answer in time", True, note=self._path)
                 tries += 1
+                # This pauses before the next try, and raises `outage` if the deadline has passed.
                 wait_out(outage, tries, timeout=retry_deadline)
 
     def _request_deadline(self) -> Deadline:
@@ -144,7 +150,8 @@ class PlaceAcquisition:
         while isinstance(result, list) and not self._deadline.is_over:
             has_name_lock = self._acquire_name_lock(self._deadline.remaining())
             # A call of this name that has found the queue empty holds the queue lock without the name lock. Check
-            # for such a call first, and only then for the place that it may have added.
+            # for such a call first, and only then for the place that it may have added. `queue_head_id` returns
+            # None unless the queue lock is held for this name.
             if has_name_lock and self._store.queue_head_id(self._holder, self._request_deadline()):
                 tries += 1
                 backoff(tries, timeout=self._deadline)
@@ -168,8 +175,10 @@ class PlaceAcquisition:
         queue_wait_s = _QUEUE_WAIT_STEP_S
         newest_token = 0
         while isinstance(result, list) and has_free_place(result, self._max_places):
+            # In the first pass, a non-blocking call has not yet waited for the queue lock.
             has_waited = not is_non_blocking or queue_wait_s > _QUEUE_WAIT_STEP_S
-            # A new place shows that the queue moves, so nobody blocks it.
+            # A new place shows that the queue moves, so nobody blocks it. `result` is sorted by token, so its last
+            # place is the newest.
             if is_non_blocking and result and result[-1].token > newest_token:
                 newest_token = result[-1].token
                 self._grace_deadline = self._grace_deadline.at_least(_NON_BLOCKING_GRACE_S)
@@ -199,14 +208,19 @@ class PlaceAcquisition:
 
         Without the lock, only renew the name's place if it has one. Return the token, or the places and pauses.
         """
+        # The owner is unique for this acquire, and tells other callers how many places it allows.
+        # `places_requested_by` reads that number, and `queue_head_id` reads the label.
         options = {"timeout": timeout, "owner": new_queue_owner(self._max_places), "label": self._holder}
         try:
+            # `answer_by` is how long a slow server may take to reply if the timeout is 0.
             with self._store.lock(answer_by=self._request_deadline(), **options) as grant:
                 return self._wait_at_head(grant)
         except AcquireTimeoutError as error:
             self._callers_ahead = error.position
         except GrantLostError as error:
-            if error.reason != "deleted":  # a release of this name's place does that, and is no outage
+            # A release for this name that finds no place deletes the name's hold on the queue lock, so that no late
+            # write can add one. That is no outage.
+            if error.reason != "deleted":
                 raise
         return self._renew_or_add(None)
 
@@ -219,9 +233,11 @@ class PlaceAcquisition:
         if self._name_grant is None:
             path = name_lock_path(self._path, self._holder)
             options = {"owner": new_queue_owner(self._max_places), "label": self._holder}
+            # The name lock is left out of traces and metrics.
             with suppress(AcquireTimeoutError), without_telemetry(path):
                 lock = self._store.for_lock(path).lock(answer_by=self._request_deadline(), **options)
                 self._name_grant = lock.acquire(timeout=timeout)
+                # Otherwise an open database transaction that writes under the lock would keep it after its release.
                 disable_transaction_keeping(self._name_grant)
         return self._name_grant is not None
 
@@ -237,6 +253,7 @@ class PlaceAcquisition:
                 break
             if not self._acquire_name_lock(0):
                 break  # another call waits for this name
+            # Read again when the first place expires. `remaining` is None for a record that never expires.
             reread_deadline = self._deadline.within(
                 min(_REREAD_S, *(place.remaining or _REREAD_S for place in result))
             )
@@ -246,7 +263,7 @@ class PlaceAcquisition:
             while not reread_deadline.is_over:
                 tries += 1
                 backoff(tries, timeout=reread_deadline)
-                grant.check()
+                grant.check()  # raises `GrantLostError` if the queue lock is lost
                 names = self._store.children(self._path, self._request_deadline())
                 child_paths = (f"{self._path}/{name}" for name in names)
                 if known_paths != set(filter(is_reservation_record, child_paths)):
@@ -262,6 +279,7 @@ class PlaceAcquisition:
         """
         store = self._store
         while True:
+            # The purpose "take" also raises `QueueConflictError` if the path is used for something else.
             snapshot = store.read_records("take", self._request_deadline())
             # An expired place counts until it is deleted, since its renewal may be in progress.
             removals = [
@@ -287,9 +305,12 @@ class PlaceAcquisition:
                 self._before_write()
             if own_place is not None:
                 data = self._encode_place(own_place.token, taken_ms=own_place.taken_ms)
+                # `put` returns False if the record has changed since the read. The records are then read again.
                 if store.put(own_place.path, own_place.stored, data, self._request_deadline()):
                     return own_place.token
             elif grant is not None:
+                # The place gets the fencing token of the queue lock. `add` raises `GrantLostError` unless the
+                # server finds that lock still held.
                 path = f"{self._path}{PLACE_PREFIX}{grant.token}"
                 store.add(grant, path, self._encode_place(grant.token), self._request_deadline())
                 return grant.token
@@ -319,7 +340,8 @@ def _sweep(store: ReservationStore, timeout_s: float) -> None:
     last_start = Deadline(timeout_s / 2)
     deadline = Deadline(timeout_s)
     deletes_left = _MAX_SWEEP_DELETES
-    with suppress(ZkCoordError):  # they may be another user's, or on a server that is slow or down
+    # The records may be another user's, or on a server that is slow or down.
+    with suppress(ZkCoordError):
         while (
             deletes_left
             and not last_start.is_over

@@ -3,7 +3,8 @@ Tracks the statements of a transaction on one ``Connection`` of SQLAlchemy: reco
 
 A transaction that has written under a lock keeps that lock until it ends. An `AcquireId` identifies the locks that a
 statement runs under. It has a number, which grows with each acquire, and the `RequestContext` of the task or call that
-has acquired.
+has acquired. Such a task or call is a *request*, and its *outer* request is the one under whose lock it was started.
+A request's *grants* are the locks that it has not released.
 
 The statements come from the wrappers in `hooks`. A listener would see no errors, would cost more, and is refused by
 SQLAlchemy 2.0.36 for an engine from ``execution_options``.
@@ -44,6 +45,11 @@ class StatementTracker:
     """
     The statements of one transaction on one connection, for as long as the transaction is tracked.
 
+    Args:
+        transaction: zkcoord's object for the transaction, which knows the locks that it keeps.
+        idle_monitor: notices when the program has abandoned the transaction.
+        sees_reads: whether the tracking begins before the first write, as the check for stale reads needs.
+
     Attributes:
         first_write_at: when the first write under a lock ended; infinite until then.
         may_block_others: whether a query has locked rows, or an error has left the transaction unusable.
@@ -77,10 +83,12 @@ class StatementTracker:
         They run under `acquire_id`, which is None outside a lock.
         """
         self._acquire_id = acquire_id
+        # The wrappers in `hooks` find the connection's tracker in this attribute.
         vars(self._connection)[STATEMENTS_ATTRIBUTE] = self
 
     def has_written(self, acquire_id: AcquireId | None) -> bool:
         """Return whether a write under `acquire_id` waits for the commit. With None, a write under any lock counts."""
+        # A write under a later acquire of the same request, which has a larger number, counts too.
         return (
             self._last_write_by_request.get(acquire_id.request_context, 0) >= acquire_id.number
             if acquire_id
@@ -95,6 +103,7 @@ class StatementTracker:
         """Run a statement by calling `execute`, record what it has done, and return its result."""
         with self._idle_monitor.in_use():
             if self.stale_read_check and self._acquire_id:
+                # This raises `ConfigError` for a write that may rest on rows from before its lock.
                 self.stale_read_check.before_statement(statement, self._acquire_id)
             self.limit_waits()
             try:
@@ -102,7 +111,10 @@ class StatementTracker:
             except Exception as error:
                 self.record_result(None)
                 if self.stale_read_check:
+                    # If the check's own query has found the connection dead, this raises that query's error, which has
+                    # the cause.
                     self.stale_read_check.raise_first_error(error)
+                # This adds a note to a timeout on a row, if a kept lock may have caused a deadlock.
                 waits.explain_wait(error, self.transaction)
                 raise
         self.record_result(result)
@@ -114,23 +126,29 @@ class StatementTracker:
 
         Raises `ConfigError` if it was a write that may rest on MySQL's rows from before its lock.
         """
+        # After a failed statement, the transaction is unusable if the connection is lost, and always on PostgreSQL.
         if result is None and (self._connection.invalidated or self._connection.dialect.name == "postgresql"):
             self.may_block_others = True
+        # `sql_of` returns the text that was sent; "" if there is none, as after a failure.
         if not (sql := sql_of(result)):
             return
         stale_check = self.stale_read_check
-        verb = verb_of(sql)
+        verb = verb_of(sql)  # the first word, in lower case
         savepoint_name = sql.rpartition(" ")[2]
         if verb in ("savepoint", "save"):
             self._savepoints[savepoint_name] = _Savepoint(self._last_write_by_request)
         elif verb == "release":
             self._savepoints.pop(savepoint_name, None)
         elif verb in ("rollback", "commit"):
+            # Return to the writes from before the savepoint. The end of the whole transaction names no savepoint, and
+            # gets `UNTRACKED_SAVEPOINT`, which has no writes.
             savepoint = self._savepoints.get(savepoint_name, UNTRACKED_SAVEPOINT)
             self._last_write_by_request = savepoint.wrote
             if verb == "rollback":
+                # The transaction forgets the locks that were lost while the savepoint was open, since their writes are
+                # undone.
                 self.transaction.on_savepoint_rollback(savepoint)
-            self._row_timeout.on_savepoint_rollback()
+            self._row_timeout.on_savepoint_rollback()  # on PostgreSQL, the timeout must then be set again
             if stale_check and sql.strip("; \n").lower() == verb:  # it ends the transaction, not a savepoint
                 stale_check.forget_snapshot()
         elif not is_change(verb, sql):
@@ -138,7 +156,9 @@ class StatementTracker:
             # A read outside a lock counts too, since the program may acquire a kept lock again.
             if stale_check and (self._acquire_id or self.transaction.kept_locks):
                 stale_check.record_read(verb, sql)
-        elif is_committed(self._connection, verb, sql, result):  # and so are all earlier writes
+        # The write has left no transaction open, as with autocommit or MySQL's DDL. So all earlier writes are committed
+        # too.
+        elif is_committed(self._connection, verb, sql, result):
             self._last_write_by_request = {}
             if stale_check:
                 stale_check.forget_snapshot()
@@ -162,6 +182,9 @@ class StatementTracker:
 
     def limit_waits(self) -> None:
         """Set the database's timeout for rows, if the transaction keeps a lock that the program has released."""
+        # The program no longer knows that it holds such a lock, so a wait for a row may be a deadlock with a waiter for
+        # that lock. `needs_set` is False once the timeout is set, and on databases other than PostgreSQL and MySQL or
+        # MariaDB.
         if self._row_timeout.needs_set and self.transaction.find_lock_without_grant():
             self._on_cursor(self._row_timeout.set)
 

@@ -67,12 +67,15 @@ class WaitersByRunner:
         self._ambiguous_runners: set[Runner] = set()
         owners: dict[Runner, object] = {}
         for waiter, owner in waiters:
+            # `raw` is the data of the member's znode.
             if (runner := _runner(waiter.raw)) is None:
                 continue
             if owners.setdefault(runner, owner) != owner:
                 self._ambiguous_runners.add(runner)
             self._by_runner.setdefault(runner, {}).setdefault(waiter.owner, []).append(waiter)
             self._by_process.setdefault(runner.process, {})[waiter.path] = None
+            # A member also records the process ids of the zkcoord commands under which its program runs. They are taken
+            # to be on the same host and boot.
             for pid in outer_run_pids_in(waiter.raw):
                 self._by_outer_process.setdefault((*runner.process[:2], str(pid)), {})[waiter.path] = None
 
@@ -144,6 +147,7 @@ def _runner(raw: bytes) -> Runner | None:
     fields = json_object(raw) or {}
     thread = fields.get("thread")
     task = fields.get("task")
+    # "v" is the version of zkcoord's format for a member's data.
     if fields.get("v") != 1 or not isinstance(thread, dict) or "id" not in thread:
         return None
     process = tuple(str(fields.get(name))[:200] for name in ("host", "boot", "pid"))

@@ -2,7 +2,8 @@
 Limits how many acquires join their queues at the same time: among one event loop's tasks, or one lock's threads.
 
 An acquire is *joining* until it has created its znode in the lock's queue and watches the one ahead, or has ended. For
-that time, a task always needs a `JoinPermit`, and a thread if its session has many acquires.
+that time, a task always needs a `JoinPermit`, and a thread if its session has many acquires. The znodes in a queue are
+its *members*, and a *list* is one read of their names.
 
 Each thread that waits for the GIL wakes up every 5 ms. With hundreds of them the process does little else, and the
 session's service thread, which sends the heartbeats, hardly runs. A thread that waits for a permit costs nothing.
@@ -67,6 +68,7 @@ class LocalContenders(dict["JoinPermit", None]):
 
     def record_list(self, listed: m.ChildrenListed, first_position: int | None) -> None:
         """Record the queue's length from a list, and how many members were ahead of its acquire at first."""
+        # `count` is the number of all members if `children` leaves some out, and otherwise 0.
         self.is_queue_long = (listed.count or len(listed.children or ())) > LONG_QUEUE
         if first_position is not None:
             self.position = first_position
@@ -113,6 +115,8 @@ class JoinPermit:
             self.is_waiting = False
         while self.is_waiting:
             self.has_waited = True
+            # `next` waits for the acquire's next event: a `Stop`, as for a cancellation, or a wake-up from `release`.
+            # Its caller drives this generator, so that both threads and tasks can wait here.
             event = yield from self._acquire.next()
             if isinstance(event, m.Stop):
                 return event
@@ -138,4 +142,4 @@ class JoinPermit:
             permit._was_contended = True
             if permit.is_waiting:
                 permit.is_waiting = False
-                permit._acquire.post(None)
+                permit._acquire.post(None)  # None only wakes the acquire

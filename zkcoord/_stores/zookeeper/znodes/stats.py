@@ -28,6 +28,7 @@ def stats(paths: Sequence[str], *, client: Client, timeout: Timeout) -> list[Zno
 
     def ask(batch: Sequence[str], kazoo: KazooClient, _: str) -> Any:
         """Send one multi-read for a batch of paths. `read_all` passes the last two arguments."""
+        # `full_path` adds the client's chroot, and None means that no watch is set.
         return kazoo_private.send_request(
             kazoo, MultiRead([GetData(full_path(kazoo, path), None) for path in batch])
         )
@@ -37,11 +38,14 @@ def stats(paths: Sequence[str], *, client: Client, timeout: Timeout) -> list[Zno
         (paths[start], partial(ask, paths[start : start + MAX_SMALL_READS])) for start in batch_starts
     ]
     deadline = Deadline.of(timeout)
+    # `read_all` sends the requests together, retries until the deadline, and returns the replies in order. A reply
+    # is None for the errors in its last argument, which by default are those for a missing znode.
     replies = read_all(requests, client, deadline, (UnimplementedError,))
     if None in replies:  # a server that only resembles ZooKeeper may lack multi-reads
         return read_all(
             [(path, KazooClient.exists_async) for path in paths], client, deadline, (NoAuthError,)
         )
+    # A multi-read's reply has one result for each path: a pair of data and stat, or else an error.
     return [result[1] if isinstance(result, tuple) else None for reply in replies for result in reply]
 
 
@@ -53,6 +57,7 @@ def children_and_stat(
 
     If it exists, `watch` is called once, in another thread, when the names may have changed.
     """
+    # With `include_data`, kazoo returns the stat together with the names.
     read = partial(KazooClient.get_children_async, watch=KazooWatcher(watch), include_data=True)
     replies: list[tuple[list[str], ZnodeStat] | None] = read_all([(path, read)], client, timeout)
     return replies[0]
