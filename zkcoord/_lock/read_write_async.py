@@ -1,5 +1,8 @@
 """The base class of all read/write locks for asyncio. It is the same for all stores."""
 
+# A read/write lock is a pair of locks, its *sides*. An *owner* is the task or name for which a lock is acquired.
+# Each acquire returns a *grant*, and all grants of one owner on one side share a *hold*.
+
 from typing import TYPE_CHECKING, Any
 
 from zkcoord._lock.grant_async import AsyncGrant
@@ -23,6 +26,8 @@ class AsyncBaseReadWriteLock[L: AsyncBaseLock[Any], G: AsyncGrant](ByPublicName)
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 
         def __getattr__(self, name):
+            # If only the sides have this attribute, the error says so. `vars` avoids a recursion while `read` is
+            # not set.
             if name.startswith("_") or not hasattr(type(vars(self).get("read")), name):
                 raise missing_attribute_error(self, name, is_pair=True)
             raise AttributeError(
@@ -50,10 +55,13 @@ class AsyncBaseReadWriteLock[L: AsyncBaseLock[Any], G: AsyncGrant](ByPublicName)
         """
         write: AsyncBaseLock[G] = self.write
         owner_key = write._owner().key
-        # The owner must hold the read lock, or already the write lock.
+        # The owner must hold the read lock, or already the write lock. `hold_keys` returns a key for each path of a
+        # lock, and a side has one path. `_find_hold` returns None unless the hold with that key is live.
         if all(write._find_hold(side._spec.hold_keys(owner_key)[0]) is None for side in (self.read, write)):
             raise NotHeldError(self.path, "this owner holds no read grant to upgrade")
         try:
+            # A timeout of 0 does not wait. The list would receive the new grant, and is not needed here. With
+            # `is_upgrade`, the owner's own read lock does not block the acquire.
             return await write._acquire(0.0, [], is_upgrade=True)
         except AcquireTimeoutError:
             return None

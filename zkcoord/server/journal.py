@@ -62,7 +62,7 @@ class Journal:
         root: the folder; created if missing.
         max_entry_bytes: the approximate size of the longest transaction.
 
-    Next: ``load``.
+    Call ``load`` next.
 
     Raises:
         ConfigError: another server uses the folder, or it is not writable.
@@ -96,13 +96,17 @@ class Journal:
         Raises:
             ConfigError: a file is damaged, or there is no space for a log.
         """
+        # The function `load` reads the newest snapshot, and replays the later logs. For a new folder, it returns an
+        # empty state, and no `last_log`.
         loaded = load(self._folder)
         if not numbered_files(self._folder, "snapshot"):
             loaded.state.tree.last_zxid = zxid
             for _, empty_log in numbered_files(self._folder, "log"):  # left by a first start that was killed
                 empty_log.unlink()
-            (self._folder / f"log.{zxid + 1:x}").touch(0o600)  # `load` rejects a snapshot without a log
+            # The function `load` rejects a snapshot without a log.
+            (self._folder / f"log.{zxid + 1:x}").touch(0o600)
             write_snapshot(self._folder, loaded.state)  # a real server rejects logs without a snapshot
+        # This deletes old snapshots and logs. It keeps the snapshot that was loaded, since newer ones may be damaged.
         purge(self._folder, loaded.snapshot_zxid)
         self._zxid = loaded.state.tree.last_zxid
         self._count_since_snapshot = loaded.replayed
@@ -132,12 +136,15 @@ class Journal:
         elif was_full and not self._is_full:
             event = as_event("disk.has_room", directory=str(self._folder))
             log.warning("the disk of %s has room again", self._folder, extra=event)
+        # `needs_space` is true for a change that creates a znode, or sets its data or its ACL.
         return self._available_bytes() >= (
             self._min_available_bytes if needs_space(change) else MIN_BYTES_FOR_DELETES
         )
 
     def append(self, transaction: Transaction) -> None:
-        """Buffer the next transaction. Next: ``sync``, before any client learns of it."""
+        """Buffer the next transaction. Call ``sync`` before any client learns of it."""
+        # Each entry stores its batch. After a power failure, that distinguishes an incomplete last write from damage to
+        # earlier ones.
         self._buffer += encode_entry(transaction, self._batch, is_first=not self._buffer)
         self._zxid = transaction.zxid
         self._count_since_snapshot += 1
@@ -206,6 +213,7 @@ class Journal:
         path = self._folder / f"log.{self._zxid + 1:x}"
         did_exist = path.exists()
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        # The header has the file's inode number, which distinguishes the file from a copy of it.
         header = encode_file_header(file_identity(os.fstat(fd)))
         is_ready = False
         try:
@@ -213,10 +221,12 @@ class Journal:
                 return False
             sync_folder(self._folder)
             if self._fd >= 0:
+                # Give back the old log's unused space.
                 os.ftruncate(self._fd, self._end)
             is_ready = True
         finally:
-            if not is_ready:  # the old log continues, so no later one may exist
+            # The old log continues, so no later log may exist.
+            if not is_ready:
                 os.close(fd)
                 if did_exist:  # keep the file, since it may be the only log
                     os.truncate(path, 0)
@@ -291,7 +301,8 @@ class Journal:
 
 def compact(folder: Path, zxid: int) -> subprocess.Popen[bytes]:
     """Start a process that writes a snapshot of all transactions before a zxid."""
-    # -P: do not import modules from the working directory.
+    # The module's ``main`` loads the data from the folder's files, and writes the snapshot. With -P, Python imports no
+    # modules from the working directory.
     command = [sys.executable, "-P", "-m", "zkcoord.server.data_folder", str(folder), str(zxid)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     # Its own process group: Ctrl-C in a terminal must only reach the server, which then ends this process.

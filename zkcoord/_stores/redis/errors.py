@@ -4,7 +4,7 @@ import re
 
 from zkcoord._stores.leases.error_kinds import ErrorKind, describe_error
 
-#: All commands that zkcoord and its scripts send. Its keys and channels all begin with the namespace.
+#: All commands that zkcoord and its scripts send.
 COMMANDS = (
     "eval evalsha time exists del get mget set getrange setrange expire pexpire pttl scan"
     " hget hgetall hmget hset hdel hkeys zadd zrem zrange zrank zscore publish subscribe pubsub|numsub"
@@ -15,8 +15,10 @@ COMMANDS = (
 #: and leaves the others at the start of the text. Redis 6 has the code of an error in a script after a dash.
 _CODES = {
     ErrorKind.STARTING: "LOADING BusyLoadingError",
-    ErrorKind.BLOCKED: "EvictingError",  # raised by zkcoord; it leaves the connection sound
+    # zkcoord raises this to refuse a lock on a server that is about to evict keys. The connection stays usable.
+    ErrorKind.BLOCKED: "EvictingError",
     ErrorKind.NO_PERMISSION: "NOPERM NoPermissionError",
+    # A setting of the client is wrong.
     ErrorKind.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
     # A failover, a script of another client, slots that move, or no memory (OOM) or disk space (MISCONF).
@@ -43,6 +45,7 @@ def classify(error: Exception) -> ErrorKind:
     An error reply that is not known is `ErrorKind.UNKNOWN`. Any other unknown error, as of the network, is an outage.
     """
     class_names = [kind.__name__ for kind in type(error).__mro__]
+    # This is the name of the error's class, and its text.
     text = describe_error(error)
     for code in (*class_names, *re.findall(r"(?:^| -)([A-Z]{3,})\b", str(error))):
         if code in _KINDS_BY_CODE:
@@ -60,6 +63,7 @@ def classify(error: Exception) -> ErrorKind:
 
 def grant_commands(user: str, namespace: str) -> str:
     """Return a hint with the ACL commands that give a user all that zkcoord needs, and take nothing away."""
+    # The names of all of zkcoord's keys (``~``) and channels (``&``) begin with the namespace.
     rules = (" ".join(f"+{command}" for command in COMMANDS), f"~{namespace}*", f"&{namespace}*")
     return (
         "A permission is missing. Redis refuses the pattern for keys or channels if the user has them all, which is"

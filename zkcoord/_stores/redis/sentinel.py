@@ -7,7 +7,7 @@ redis-py has no such URL, so other libraries invented three::
     redis-sentinel://:password@s1:26379,s2:26379/0#mymaster          Lettuce
     sentinel://:password@s1:26379/0;sentinel://:password@s2:26379/0  Celery
 
-Celery has the master's name in another setting, so add it, as with ``?master_name=``. In each form, the
+Celery's URL lacks the master's name, so the user must add it, as with ``?master_name=``. In each form, the
 password is the master's. Options that begin with ``sentinel_`` are for the sentinels. This module takes
 *clean* URLs, in which `urls.clean` has changed the scheme to ``redis+sentinel`` or ``rediss+sentinel``.
 """
@@ -69,7 +69,7 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
     logins = set[str]()
     names = set[str]()
     databases = set[str]()
-    # Celery's form has a whole URL for each sentinel.
+    # Celery's form has a whole URL for each sentinel. `NEXT_SENTINEL` matches the ``;sentinel://`` between two of them.
     for part in re.sub(NEXT_SENTINEL, f"\n{scheme}+sentinel://", url).split("\n"):
         url_match = _URL.fullmatch(part)
         # An @ in the path, the fragment or an option's name suggests a password with characters that are not escaped.
@@ -81,10 +81,12 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         sentinels += map(_parse_address, hosts.split(","))
         options.update(parse_qsl(query))
         words = [unquote(word) for word in path.split("/") if word]
+        # A number at the end of the path is the database. Any other segment names the master, as does the fragment.
         if words and words[-1].isdecimal():
             databases.add(words.pop())
         logins.add(login)
         names.update(words, [unquote(fragment)])
+    # This raises `ConfigError` if there are too many.
     check_servers("client", len(sentinels))
     names.update(options.pop(name, "") for name in _MASTER_NAME_OPTIONS)
     names.discard("")
@@ -103,8 +105,9 @@ def parse_sentinel_url(url: str) -> SentinelUrl:
         for name in [*options]
         if name.startswith("sentinel_")
     }
+    # The master's TLS options also apply to the sentinels, unless a ``sentinel_`` option overrides them.
     tls_options = {name: value for name, value in options.items() if name.startswith("ssl")}
-    # Lettuce has the password alone.
+    # There is at most one login. Lettuce's form has only the password there, without the colon that redis-py needs.
     login = "".join(f"{credentials}@" if ":" in credentials else f":{credentials}@" for credentials in logins)
     return SentinelUrl(
         sentinels,
@@ -136,6 +139,7 @@ def no_master_error(pool: Any) -> Exception:
             watched = ", ".join(masters) or "nothing"
             explanation = "finds it down" if pool.service_name in masters else f"watches only {watched}"
         explanations.append(f"{options.get('host')}:{options.get('port')}: {explanation}")
+    # No sentinel has answered, and at least one has rejected the login.
     if len(errors) == len(explanations) and any(
         isinstance(failure, redis.AuthenticationError) for failure in errors
     ):

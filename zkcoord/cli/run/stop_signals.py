@@ -2,7 +2,8 @@
 Decides whether a signal has stopped a job. A command that exits with 0 after that may only have tidied up.
 
 A *job* is here the command of ``zkcoord run --slot`` with all its processes. This code runs in the *supervisor*, the
-process between ``run`` and the command.
+process between ``run`` and the command. With ``--let-finish``, ``run`` lets the command finish when a deployment stops
+zkcoord, and does not pass the first signal on.
 
 INT, TERM, HUP or QUIT stops a job if it comes from the terminal or from outside the job, while the command runs, and
 was not ignored before it came. There are three ways to learn of such a signal:
@@ -87,7 +88,8 @@ class SignalClassifier:
         """Consume the signals that this process has got since the last call, and set `stopped_by` if one counts."""
         if not self.is_listening:
             return
-        if not _platform.IS_LINUX:  # No sender is known, but a terminal never sends TERM.
+        if not _platform.IS_LINUX:
+            # Outside Linux, no sender is known. TERM does not count there, since a terminal never sends it.
             self.stopped_by = min(
                 signal.sigpending() & TERMINATING_SIGNALS - {signal.SIGTERM}, default=self.stopped_by
             )
@@ -95,6 +97,7 @@ class SignalClassifier:
         # Read the ignored signals first: if a handler has changed them, its signal is pending by now.
         ignored_before = self._ignored
         ignored_now = ignored_by_all(TERMINATING_SIGNALS, self._command, self._supervisor, self._group)
+        # `ignored_by_all` returns None if the command has ended, or ``/proc`` hides it.
         self._ignored = ignored_before if ignored_now is None else ignored_now
         while pending := _platform.pop_pending_signal(*TERMINATING_SIGNALS):
             if pending.si_signo not in ignored_before & self._ignored and self._is_outside_sender(
@@ -106,6 +109,7 @@ class SignalClassifier:
         """Return whether a signal from the process `sender` counts as coming from outside the job."""
         if sender in self._ancestor_pids:
             return True
+        # A sender that has the supervisor among its ancestors is part of the job.
         return self._counts_other_senders and self._supervisor not in ancestors(sender)
 
     # --- the witness
@@ -136,7 +140,7 @@ class SignalClassifier:
         self._group = self._command
         self._counts_other_senders = False
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        # Only Linux keeps a blocked signal pending while it is ignored.
+        # Only Linux keeps a blocked signal pending while it is ignored. Elsewhere, the witness must not ignore these.
         for number in () if _platform.IS_LINUX else TERMINATING_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         self.poll()

@@ -3,6 +3,7 @@ The rules by which timers with different schedules for one job agree on one of t
 
 A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned time, and its
 `asked` is that time. A job's stored *plan* says which slot the job has reached, and when its next run is expected.
+A `JobHistory` is the content of the job's *record* in the store: its schedule, its plan and its last attempts.
 
 The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting schedule, a
 *rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot simply ask them:
@@ -14,7 +15,7 @@ The job's record has one schedule, and only hosts with that schedule run the job
 3. The dispute ends an hour after the rival's next planned time. A rival that is still running has noticed the
    change by then, and prolongs the dispute.
 4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as
-   those of 0.3.0 and ``zkcoord run``. The timer replaces that schedule only after it has missed a run.
+   those of 0.3.0 and ``zkcoord run``. The timer replaces that schedule only after the job has missed a run.
 
 The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
 """
@@ -29,7 +30,8 @@ from zkcoord.recipes._jobs.slots import SLOT_PREFIX, JobAttempt, JobHistory, Slo
 from zkcoord.recipes._jobs.timetable import Timetable, parse_schedule, timetable_of
 from zkcoord.recipes._jobs.zones import zone_named
 
-#: The last segment of the record's path. As with the pauses, no slot has this name, and each release leaves it alone.
+#: The last segment of the path of the dispute's record. As with the records of a job's pauses, no slot has this name,
+#: and each release leaves the record alone.
 RECORD_NAME = f"{SLOT_PREFIX}%dispute"
 
 #: The hosts of a schedule count as gone once they have missed this many heartbeats.
@@ -83,6 +85,7 @@ class Dispute:
         So several rivals do not keep overwriting each other, and none shortens the dispute.
         """
         beat_s = min(self.rival_beat_s, heartbeat_interval_s(gap_s))
+        # A rival that has become the `holder` is no rival any more, and so is always replaced.
         if next_at <= self.rival_at and beat_s == self.rival_beat_s and self.rival != self.holder:
             return self
         return replace(self, rival=rival, rival_at=max(next_at, self.rival_at), rival_beat_s=beat_s)
@@ -177,8 +180,13 @@ class ConflictingSchedule:
             return False
         gap_s = following - planned
         time_to_notice_silence_s = (MAX_MISSED_HEARTBEATS + 1) * heartbeat_interval_s(gap_s)
+        # The first case: the last heartbeat came before `planned`, and no more time has passed since `planned` than it
+        # takes to notice that.
         if self._last_heartbeat_at < planned and now - planned <= time_to_notice_silence_s:
             return True
+        # The second case: those hosts would have run before `following`, and the job's last attempt was more than half
+        # a gap before `planned`. `counted_attempts` leaves out trials, whose slot names are of another form than the
+        # schedule gives.
         last_at = max((run.asked for run in history.counted_attempts()), default=0.0)
         return self._expected_at < following and last_at < planned - gap_s / 2
 
@@ -186,6 +194,8 @@ class ConflictingSchedule:
 def stored_timetable(history: JobHistory) -> Timetable | None:
     """Return the times of the job's schedule; None if it has none that this host can read."""
     if history.schedule and history.plan:
+        # For "day", the plan has the zone's offsets from UTC, not its name. `timetable_of` uses this host's zone where
+        # the schedule needs one and names none.
         zone = None if history.schedule == "day" else history.plan.zone
         with suppress(ConfigError):
             if zone is None:
@@ -202,9 +212,11 @@ def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) ->
     if stored is None or now < (history.next_at() or 0.0):
         return False
     moment = now
+    # The stored schedule's first planned time after the one that the job has reached.
     first_missed = first_missed_time(stored, history)
     # Step back from `now`, each time to the earlier of the two schedules' last times, until they are the same.
     for _ in range(_MAX_COMPARED_TIMES):
+        # `planned_times_around` returns the last planned time up to a moment, and the first after it.
         moment, later = sorted(
             (stored.planned_times_around(moment)[0], table.planned_times_around(moment)[0])
         )
@@ -239,13 +251,17 @@ def with_changed_schedule(
         slot = earlier
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
+    # `is_fixed` says that the schedule was changed on purpose.
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)
+    # The caller has the job's lock, so an attempt that is still recorded as running has died.
     new_history = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
     return new_history, slot.name if is_done(slot) else None
 
 
 def unfinished_attempt(history: JobHistory, now: float) -> JobAttempt | None:
     """Return the last attempt at the job's current slot if it has failed or died, so that it may need a retry."""
+    # The attempt that decides the job's state is the last of `counted_attempts`.
     last = next(reversed(history.with_running_as_died().counted_attempts()), None)
+    # The slot is current until the job's next run is expected.
     is_current = now < (history.next_at() or 0.0)
     return last if last and is_current and last.state in (SlotState.FAILED, SlotState.DIED) else None

@@ -23,7 +23,8 @@ MAX_TTL_S = 3_660 * 86_400
 
 _MAX_HOLDER_LENGTH = 200
 
-#: What the paths of a reservation's own locks and records contain.
+#: What the paths of a reservation's own locks and records contain. ``%now`` is the znode that it creates and deletes to
+#: read ZooKeeper's clock.
 _RESERVED_PARTS = (f"{QUEUE_LOCK_SUFFIX}/", f"/{NAME_LOCKS_SEGMENT}/", PLACE_PREFIX, PAUSE_PREFIX, "/%now/")
 
 
@@ -45,6 +46,7 @@ def check_holder(holder: object) -> str:
         and len(holder) <= _MAX_HOLDER_LENGTH
         and holder.isprintable()
     ):
+        # Unlike `str(holder)`, this ignores a subclass's own ``__str__``.
         return str.__str__(holder)
     raise ConfigError(
         f"holder must be a name of 1 to {_MAX_HOLDER_LENGTH} printable characters, such as the id of a run, not"
@@ -63,4 +65,5 @@ def check_ttl_ms(ttl: object) -> int:
 def request_deadline(timeout: float | timedelta | None, request_timeout_s: float) -> Deadline:
     """Return the deadline for a timeout. A timeout of 0 means one attempt, which gets `request_timeout_s`."""
     deadline = Deadline(timeout)
+    # `limit_s` is the checked timeout in seconds, or None.
     return Deadline(request_timeout_s) if deadline.limit_s == 0 else deadline

@@ -35,6 +35,7 @@ from zkcoord.znodes import Client, Deadline, Record
 
 def begin_conversion(record: Record, client: Client, deadline: Deadline) -> None:
     """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
+    # A `Record` encodes the JSON of a recipe's znode. It has version 1 by default; `record` has version 2.
     old_data = Record(record.path, "work-queue").encode()
     _replace_record(record, old_data, record.encode(converting=True), client, deadline)
 
@@ -57,6 +58,7 @@ def _replace_record(
         if deadline.is_over:
             raise _unfinished_error(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
+            # This writes only if the znode has not changed since the read.
             znodes.replace(record.path, node, new_data, client=client, timeout=deadline)
 
 
@@ -67,6 +69,7 @@ def move_old(path: str, directory: str, names: Iterable[str], client: Client, de
     `names` are children of `directory`, which is "items" or "dead". Return whether any old item is gone now, so
     that the caller's listing is outdated.
     """
+    # An `ItemName` sorts by priority, and then by sequence number.
     entries = sorted(entry for name in names if (entry := parse_old(name)))
     claimed_count = 0
     try:
@@ -75,6 +78,7 @@ def move_old(path: str, directory: str, names: Iterable[str], client: Client, de
                 path, directory, entries[start : start + _MAX_BATCH_ITEMS], client, deadline
             )
     except ConnectionLostError as error:
+        # The server refuses requests for now, as with a full disk. Any other such error counts as a timeout.
         if error.is_passing_refusal:
             raise
         raise _unfinished_error(path) from error
@@ -99,6 +103,7 @@ def _move_batch(
         unmoved_entries = []
         moves = []
         for entry, old_path, node in zip(entries, paths, nodes, strict=True):
+            # The child is an old consumer's claim.
             if node and node.stat.numChildren:
                 claimed_count += 1
             elif node:
@@ -110,9 +115,11 @@ def _move_batch(
                 unmoved_entries.append(entry)
                 moves.append((old_path, f"{target}/{name}", node))
         try:
+            # Create the directories of the priorities, unless they exist.
             for target in {new_path.rpartition("/")[0] for _, new_path, _ in moves} - {source}:
                 znodes.create(target, client=client, timeout=deadline)
             while next_moves := _moves_that_fit(moves):
+                # The result is False after a conflict: an item was claimed or changed, or is gone.
                 if not znodes.transaction(partial(_add_moves, next_moves), client=client, timeout=deadline):
                     break
                 del unmoved_entries[: len(next_moves)], moves[: len(next_moves)]

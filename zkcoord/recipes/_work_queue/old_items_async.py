@@ -31,11 +31,13 @@ _MAX_TRANSACTION_BYTES = 256_000
 def parse_old(name: str) -> ItemName | None:
     """Return the parts of the name of an item of version 1; None for any other name."""
     entry = parse_item_name(name[2:]) if name.startswith("q-") else None
+    # `name` keeps the prefix, so that it is the znode's name.
     return entry and entry._replace(name=name)
 
 
 async def begin_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
     """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
+    # A `Record` encodes the JSON of a recipe's znode. It has version 1 by default; `record` has version 2.
     old_data = Record(record.path, "work-queue").encode()
     await _replace_record_async(record, old_data, record.encode(converting=True), client, deadline)
 
@@ -58,6 +60,7 @@ async def _replace_record_async(
         if deadline.is_over:
             raise _unfinished_error(record.path)
         with suppress(ConnectionLostError):  # the next read shows whether it was applied
+            # This writes only if the znode has not changed since the read.
             await znodes.replace_async(record.path, node, new_data, client=client, timeout=deadline)
 
 
@@ -70,6 +73,7 @@ async def move_old_async(
     `names` are children of `directory`, which is "items" or "dead". Return whether any old item is gone now, so
     that the caller's listing is outdated.
     """
+    # An `ItemName` sorts by priority, and then by sequence number.
     entries = sorted(entry for name in names if (entry := parse_old(name)))
     claimed_count = 0
     try:
@@ -78,6 +82,7 @@ async def move_old_async(
                 path, directory, entries[start : start + _MAX_BATCH_ITEMS], client, deadline
             )
     except ConnectionLostError as error:
+        # The server refuses requests for now, as with a full disk. Any other such error counts as a timeout.
         if error.is_passing_refusal:
             raise
         raise _unfinished_error(path) from error
@@ -102,6 +107,7 @@ async def _move_batch_async(
         unmoved_entries = []
         moves = []
         for entry, old_path, node in zip(entries, paths, nodes, strict=True):
+            # The child is an old consumer's claim.
             if node and node.stat.numChildren:
                 claimed_count += 1
             elif node:
@@ -113,9 +119,11 @@ async def _move_batch_async(
                 unmoved_entries.append(entry)
                 moves.append((old_path, f"{target}/{name}", node))
         try:
+            # Create the directories of the priorities, unless they exist.
             for target in {new_path.rpartition("/")[0] for _, new_path, _ in moves} - {source}:
                 await znodes.create_async(target, client=client, timeout=deadline)
             while next_moves := _moves_that_fit(moves):
+                # The result is False after a conflict: an item was claimed or changed, or is gone.
                 if not await znodes.transaction_async(
                     partial(_add_moves, next_moves), client=client, timeout=deadline
                 ):

@@ -38,8 +38,8 @@ class StalledWaiterCheck:
     """
     Reads the stat of each semaphore once for all waiters of a session, and its children only if a waiter may fit.
 
-    It runs on the session's service thread. `call_at` is `ServiceThread.call_at`, which calls a function at a
-    given time, and again at the time that the function returns.
+    It runs on the session's *service thread*, which does the session's work in the background. `call_at` is
+    `ServiceThread.call_at`, which calls a function at a given time, and again at the time that the function returns.
 
     Attributes:
         is_running: whether a new entry in `SessionState.waiters_relying_on_predecessor` will be seen. If not,
@@ -70,7 +70,9 @@ class StalledWaiterCheck:
 
         Return the time of the next check; None if there is no such waiter.
         """
-        self.is_running = False  # before the table is read, so that a later waiter calls `begin`
+        # Clear the flag before the waiters are read, so that a later waiter calls `begin`.
+        self.is_running = False
+        # `waiters_relying_on_predecessor` maps each waiting acquire to its directory, its member's name and the limit.
         limits = {
             directory: limit
             for directory, _, limit in list(self._state.waiters_relying_on_predecessor.values())
@@ -82,6 +84,9 @@ class StalledWaiterCheck:
         }
         for directory, limit in limits.items():
             on_stat = partial(self._on_stat, directory, limit)
+            # A request is an operation, its body, the callback for the reply, and a watch or None. The reply goes to
+            # the service thread's `inbox`. The callback gets an error code, which is 0 for success, and the reply's
+            # bytes with the offset of its body.
             self._session.send_requests(
                 self._session.inbox, [(protocol.EXISTS, protocol.pack_read(directory), on_stat, None)]
             )
@@ -94,6 +99,7 @@ class StalledWaiterCheck:
             return
         deleted = protocol.unpack_deleted_children(data, offset)
         last_list = self._last_lists.get(directory)
+        # The count of deleted children wraps at the modulus.
         if last_list is None or (deleted - last_list.deleted) % DELETED_COUNT_MODULUS >= last_list.needed:
             on_children = partial(self._on_children, directory, limit, deleted)
             self._session.send_requests(
@@ -109,9 +115,11 @@ class StalledWaiterCheck:
             return
         relying = self._state.waiters_relying_on_predecessor.copy().items()
         waiters = {name: acquire for acquire, (path, name, _) in relying if path == directory}
+        # `needed` is 0 if a waiter fits, or none was found. The next check then lists the children again.
         grantable, needed = semaphore_watches.find_grantable_waiters(
             protocol.unpack_children(data, offset), waiters, limit
         )
         self._last_lists[directory] = _LastList(limit, deleted, needed)
         for name in grantable:
+            # The message wakes the acquire, and tells it that its member seems to fit now.
             waiters[name].post(PermitsAvailable())
