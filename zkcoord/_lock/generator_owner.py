@@ -1,6 +1,8 @@
 """
 Makes a generator that is decorated with `locked` the owner of its lock.
 
+`locked` holds a lock from a generator's first step to its end. Its wrapper reports the steps to a `GeneratorOwner`.
+
 An *owner* is identified by a key, and an acquire with the holder's key re-enters the lock instead of waiting.
 Usually the owner is the *runner*: the thread or task that runs the code. For a generator that would be wrong:
 a web server advances many generators on each thread of its pool, and they would re-enter each other's locks.
@@ -38,6 +40,7 @@ from zkcoord._lock.identity import Owner, new_owner_key
 from zkcoord._runtime.private_names import missing_error
 
 #: For each runner's key, the generators whose locks it may re-enter now, the innermost last. It is usually empty.
+#: An async generator stays here between its steps, since its consumer is the task that has run the last step.
 generators_by_runner: dict[str, list[GeneratorOwner]] = {}
 
 #: The plain generators whose last value was received in this context, the newest first. Some may have resumed since.
@@ -71,6 +74,7 @@ class GeneratorOwner:
     def suspend(self) -> None:
         """Record that a plain generator has yielded a value to the calling code, which becomes its consumer."""
         self.leave()
+        # Put this generator first, and drop those that have resumed or ended.
         consumed.set((self, *(other for other in consumed.get() if other.is_suspended)))
         self._work_item = current_work_item()
         self.is_suspended = True
@@ -134,12 +138,15 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
     generators = generators_of(runner)
     if not generators:
         return runner
+    # If the innermost generator has no lock yet, this acquire is its own.
     is_acquiring = generators[0].is_acquiring
     for generator in generators:
         if is_acquiring and generator.is_suspended and refuses(generator.key):
-            continue  # a task has a copy of its parent's `consumed`, but is not the consumer
+            # A task has a copy of its parent's `consumed`, but is not the consumer of those generators.
+            continue
         if holds(generator.key):
             if is_acquiring:
+                # The new generator shares the holder's key from now on, since it may outlast that generator.
                 generators[0].key = generator.key
             return runner._replace(key=generator.key)
     if is_acquiring and not holds(runner.key):

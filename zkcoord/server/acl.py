@@ -22,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from zkcoord.server.codes import Code, OperationError, Perm
 from zkcoord.server.records import ACL, ClientInfo, Id
 
+#: The five permission bits together: read, write, create, delete and admin.
 ALL_PERMS = 31
 ANYONE = Id("world", "anyone")
 OPEN_ACL = (ACL(ALL_PERMS, ANYONE),)
@@ -90,7 +91,7 @@ def _is_valid_id(scheme: str | None, name: str | None) -> bool:
     if name is None:
         return False
     if scheme == "digest":
-        return len(_java_split(name)) == 2
+        return len(_java_split(name)) == 2  # USER:HASH
     if scheme == "ip":
         address, _, bits = name.partition("/")
         return _parse_ipv4(address) is not None and ("/" not in name or _parse_prefix_bits(bits) is not None)
@@ -133,6 +134,7 @@ def _ip_matches(client_address: str, expression: str) -> bool:
     bits = _parse_prefix_bits(bits_text) if slash else _IPV4_BITS
     if network is None or client_number is None or bits is None:
         return False
+    # Compare only the first `bits` bits of both addresses.
     return network >> (_IPV4_BITS - bits) == client_number >> (_IPV4_BITS - bits)
 
 

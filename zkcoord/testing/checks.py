@@ -70,6 +70,8 @@ def claims(events: Iterable[Event]) -> list[Claim]:
     for event in _sorted(events):
         key = (event.path, event.client, event.token)
         claim = open_claims.get(key)
+        # The `kind` of an event is INVOKE when a call starts, and OK, FAIL or UNKNOWN when it ends. It is HELD or LOST
+        # when a client has looked at its grant. `until` is the local deadline at that time.
         if event.kind is Kind.OK and event.call == "acquire":
             until = _INFINITE if event.until is None else event.until
             if claim is not None:
@@ -83,6 +85,7 @@ def claims(events: Iterable[Event]) -> list[Claim]:
             continue
         elif event.kind is Kind.HELD and event.until is not None:
             claim.until = max(claim.until, event.until)
+        # A claim ends as soon as its last release starts, since another client may get the lock before that returns.
         elif event.kind is Kind.LOST or (event.kind is Kind.INVOKE and event.call == "release"):
             claim.grants -= 1
             if event.kind is Kind.LOST or not claim.grants:
@@ -95,6 +98,7 @@ def exclusion(events: Iterable[Event]) -> list[Violation]:
     """Return overlapping claims of two clients to one path."""
     violations = []
     for path, group in _by_path(claims(events)).items():
+        # The claims are in the order in which they began, so compare each with the earlier claim that ends last.
         last_to_end: Claim | None = None
         for claim in group:
             if last_to_end is not None and claim.client != last_to_end.client:
@@ -165,6 +169,7 @@ def completion(events: Iterable[Event], dead: Iterable[str] = ()) -> list[Violat
         key = (event.client, event.call, event.path)
         if event.kind is Kind.INVOKE:
             running[key] = event
+        # UNKNOWN is a failure that may have taken effect. The call has ended all the same.
         elif event.kind in (Kind.OK, Kind.FAIL, Kind.UNKNOWN):
             running.pop(key, None)
     dead_clients = set(dead)
@@ -200,6 +205,7 @@ def _held_events(events: Iterable[Event]) -> list[Event]:
         event
         for event in _sorted(events)
         if (event.kind is Kind.OK and event.call == "acquire") or event.kind is Kind.HELD
+        # After its local deadline, a client cannot be sure.
         if event.until is None or event.until > event.at
     ]
 

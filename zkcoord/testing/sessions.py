@@ -34,6 +34,7 @@ def expire(client: KazooClient | Coordinator | None = None) -> None:
     """
     if client is None or isinstance(client, Coordinator):
         client = Coordinator.of(client).client
+    # The session's id and password.
     identity = client.client_id
     if identity is None or identity[0] is None:
         raise ConfigError(
@@ -60,7 +61,7 @@ def end(identity: tuple[int, bytes], hosts: str, **tls: Any) -> None:
                 raise second_client.handler.timeout_exception(
                     f"no server at {hosts} within {_CONNECT_TIMEOUT_S:.0f} s"
                 )
-            second_identity = second_client.client_id  # stays set if the connection breaks
+            second_identity = second_client.client_id  # None if the connection has broken meanwhile
         finally:
             second_client.stop()
             second_client.close()

@@ -56,10 +56,12 @@ def is_dead_host_error(result: object) -> bool:
 
     Drivers give no error code for that, so this reads the error's text.
     """
+    # `result` is what the request has returned or raised.
     if not isinstance(result, Exception):
         return False
     context = result.__context__
+    # redis-py raises this if no sentinel names a master. Its text lists each sentinel's client and error.
     if type(context).__name__ == "MasterNotFoundError":
-        # With a dot, it is a class among a client's settings.
+        # After a dot, "TimeoutError" is only the name of a class in a client's settings, not an error that occurred.
         return bool(re.search(r"(?<!\.)TimeoutError", str(context)))
     return os.strerror(errno.ETIMEDOUT) in str(result)

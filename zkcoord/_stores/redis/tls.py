@@ -37,7 +37,9 @@ def _replies(address: Address, with_tls: bool) -> bool:
         with socket.create_connection(address, _REPLY_TIMEOUT_S) as connection:
             if not with_tls:
                 connection.sendall(b"PING\r\n")
+                # A reply of Redis begins with "+", or with "-" for an error, such as that a login is required.
                 return connection.recv(1) in (b"+", b"-")
+            # This context trusts no certificate, so a server with TLS normally ends up in the ``except`` clause.
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(
                 connection, server_hostname=address[0]
             ).close()

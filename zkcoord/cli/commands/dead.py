@@ -101,14 +101,17 @@ def dead(
         if is_wrong:
             raise click.UsageError(message)
     path = normalize(path)
+    # The admin has the connection, and a deadline that all requests share until `reset_deadline` renews it.
     with open_zk_admin(settings) as admin:
         dead_letters = _open_dead_letters(admin, path)
         entries = _select_entries(dead_letters.entries(admin.deadline), ids, path)
         if not (wants_change and entries):
             _show_dead_letters(admin, path, entries, len(entries) if is_all else limit)
             return exit_codes.OK
+        # Cancel the message that the command is waiting for the server, which would interrupt the question.
         admin.before_output()
         question = f"{'Revive' if revive else 'Discard'} {_count_text(len(entries))} of {path_text(path)}?"
+        # Without a terminal, `confirm` ends the command, and advises ``--yes``.
         if not (yes or confirm(question)):
             return exit_codes.FAILED
         return _revive_or_discard(admin, dead_letters, path, {entry.id for entry in entries}, revives=revive)
@@ -123,6 +126,7 @@ def _open_dead_letters(admin: ZkAdmin, path: str) -> DeadLetters:
     node = znodes.get(path, client=admin.coordinator, timeout=admin.deadline)
     if node is None or not is_work_queue(node.data):
         raise ConfigError(f"there is no work queue at {path_text(path)}: `zkcoord queues` lists them")
+    # 2 is the version in which this release stores a queue.
     if (record := znodes.Record(path, RECIPE, 2)).is_newer(node.data):
         record.decode(node.data)  # raises the error that asks for an upgrade
     return DeadLetters(QueueLayout(path, admin.coordinator))
@@ -155,12 +159,14 @@ def _read_data(admin: ZkAdmin, path: str, entries: list[ItemName]) -> Iterator[t
     """Yield each dead letter that still exists, with its data. The data is None if this client may not read it."""
     for batch in _batches(admin, entries):
         entry_by_path = {f"{path}/dead/{entry.name}": entry for entry in batch}
+        # `read_each` sends the reads together. `reply_of` waits for one, and returns its data and stat.
         for letter_path, reply in read_each(admin.client, get_data, entry_by_path):
             try:
                 yield entry_by_path[letter_path], reply_of(reply, admin.deadline)[0]
             except NoNodeError:
                 continue
             except NoAuthError:
+                # `admin.show` reports these paths on stderr after the table.
                 admin.unreadable.append(letter_path)
                 yield entry_by_path[letter_path], None
 
@@ -181,11 +187,13 @@ def _revive_or_discard(
     The dead letters are listed again here. Only those in `ids` are changed, since the user has agreed to no others.
     """
     admin.reset_deadline()
+    # Unlike `entries`, this first converts dead letters of version 1, which changes their znodes' names.
     entries = [entry for entry in dead_letters.converted_entries(admin.deadline) if entry.id in ids]
     outcome = "revived" if revives else "discarded"
     changed_ids: list[str] = []
     try:
         for batch in _batches(admin, entries):
+            # `remove` leaves out the entries that another client has removed or changed.
             changed_ids += [entry.id for entry in dead_letters.remove(batch, admin.deadline, revives=revives)]
     except BaseException:
         say(
@@ -210,7 +218,9 @@ def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> Vi
     """Return the table of dead letters. Each comes with its data, which is None if it may not be read."""
 
     def make_row(entry: ItemName, data: bytes | None) -> views.ViewRow:
-        data_start = (data or b"")[: 4 * (MAX_TEXT_LENGTH + 1)]  # a character has up to four bytes
+        # `printable` cuts a text after `MAX_TEXT_LENGTH` characters, and needs one more to notice that it is too long.
+        # A character has up to four bytes.
+        data_start = (data or b"")[: 4 * (MAX_TEXT_LENGTH + 1)]
         fields: dict[str, Json] = {
             "id": entry.id,
             "priority": entry.priority,
@@ -218,10 +228,12 @@ def dead_view(letters: Iterable[tuple[ItemName, bytes | None]], path: str) -> Vi
             "data_bytes": None if data is None else len(data),
             "data": None if data is None else printable(data_start.decode("utf-8", "backslashreplace")),
         }
+        # A row has its cells by heading, and then its object for the JSON output.
         return views.ViewRow(
             dict(zip((column.heading for column in columns), fields.values(), strict=True)), fields
         )
 
+    # A WHOLE cell is never cut. A USEFUL column may be left out if the terminal is too narrow.
     columns = (
         Column("ID", ColumnKind.WHOLE),
         Column("PRIORITY", ColumnKind.WHOLE, ColumnPriority.USEFUL),

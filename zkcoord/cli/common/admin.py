@@ -11,6 +11,8 @@ for the others, which keep each lock for a *lease* that its holder renews.
   wait for a place in the queue of an ordinary lock.
 - A *partitioner* shares out parts of some work among processes.
 - A *note* is a text that a holder publishes for operators.
+- A *recipe* is a tool that zkcoord builds on locks and records, such as a job or a work queue.
+- A *view* is what a command prints: rows, their columns, and a text for when there are none.
 - The *history* is a list, kept only on ZooKeeper, of the locks that were broken, revoked or lost.
 
 A command reads the locks below a path, the *root*, in one of two ways. `locks` and `queues` yield them as they are
@@ -121,6 +123,7 @@ def slots_of(data: bytes) -> str | None:
     A walk of the tree skips the children with this prefix, since a job can have hundreds.
     """
     recipe = recipe_of(data)
+    # `recipe_of` finds nothing in JSON that is cut off or invalid, so look for the recipe's name near the start.
     is_damaged = recipe is None and re.match(rb'\s*\{[^{]{0,99}"recipe":\s*"%b"' % RECIPE.encode(), data)
     return SLOT_PREFIX if recipe == RECIPE or is_damaged else None
 
@@ -145,7 +148,8 @@ def similar_paths(path: str, existing_paths: Collection[str]) -> list[str]:
 
 class BaseAdmin(ABC):
     """
-    A command's access to its store. The defaults of features that a store may lack return nothing.
+    A command's access to its store. For features that a store may lack, the default methods report nothing, except
+    `require_kazoo`, which raises.
 
     Attributes:
         store: the object to pass as ``client=`` to recipes.
@@ -166,7 +170,7 @@ class BaseAdmin(ABC):
         self, settings: CliSettings, store: object, before_output: Callable[[], object] = bool
     ) -> None:
         self.store = store
-        self.before_output = before_output
+        self.before_output = before_output  # the default, `bool`, serves as a function that does nothing
         self.deadline: Deadline = Deadline(settings.timeout)
         self.connections: ClientConnections = ClientConnections()
         self.is_partial: bool = False
@@ -298,6 +302,7 @@ class BaseAdmin(ABC):
 
     def reservation_at(self, path: str) -> tuple[Member, ...]:
         """Return the pauses, places and waiters of the reservation at a path, as members; empty if there are none."""
+        # A read to "show" needs no permission to write.
         snapshot = reservation_store_for(self.store, path).read_records("show", self.deadline)
         return reservations.reservation_members(path, snapshot, self.members(path + QUEUE_LOCK_SUFFIX))
 
@@ -319,6 +324,7 @@ class BaseAdmin(ABC):
     def lock_at(self, path: str) -> tuple[str, tuple[Member, ...]]:
         """Return the path and the members of a lock or reservation. For a job, return those of the job's lock."""
         members = self.members(path)
+        # A job's record is at the job's path, and its lock is below that path.
         lock = job_lock_path(path)
         if not members and slots_of(self.read_records({lock: [path]}).get(path, b"")):
             return lock, self.members(lock)
@@ -395,7 +401,7 @@ class BaseAdmin(ABC):
             yield
         except ConnectionLostError as error:
             # A server that refuses a request, as a full Redis does, would reply to the probe. Keep its refusal as the
-            # error.
+            # error. On a store with leases, a refusal is any cause other than a timeout.
             has_refused = self.lease_store_name and not isinstance(error.__cause__, TimeoutError | None)
             if has_refused or not self.deadline.is_over:
                 raise
@@ -431,11 +437,13 @@ class BaseAdmin(ABC):
         """
 
         def checked(rows: Iterable[ViewRow]) -> Iterator[ViewRow]:
+            # Reading the rows can add to `unreadable`, so check both before and after.
             self.check_readable(path)
             yield from rows  # may read from the server only now
             self.check_readable(path)
 
         view = replace(view, rows=checked(view.rows))
+        # The summary's hint may name another command of zkcoord, which needs the same ``--hosts``.
         if view.summary:
             view = replace(view, summary=view.summary.with_reminder(self._settings.hosts_reminder))
         count = render.show(
@@ -444,6 +452,7 @@ class BaseAdmin(ABC):
         self.report_unreadable()
         if self._lacks_idle_limits:
             click.echo("some idle semaphores may be missing: give a longer --timeout", err=True)
+        # The hint says why it is unknown whether some clients are alive.
         if count and (hint := self.connections.hint()):
             click.echo(hint, err=True)
         return count
@@ -516,15 +525,19 @@ class ZkAdmin(BaseAdmin):
         The transaction needs a quorum. A server that is cut off from the others still replies to reads, and a leader
         even to a sync.
         """
+        # `connect` waits for a connection, and returns the kazoo client.
         self._counting_client.client = self.coordinator.connect(min(_PING_CONNECT_S, self._settings.timeout))
         began = clock.now()
         transaction = self.client.transaction()
+        # The version -1 matches any. A failed check is a result of the transaction, and raises nothing.
         transaction.check(path, -1)
+        # The wrapper does not count transactions by itself.
         self._counting_client.requests += 1
         reply_of(transaction.commit_async(), self.deadline)
         return clock.now() - began
 
     def raise_if_misconfigured(self, error: Exception) -> None:
+        # This raises `LoginRefusedError` if the servers have refused the login.
         check_credentials(self.coordinator)
 
     def notes(self) -> tuple[HolderNote, ...]:
@@ -533,6 +546,7 @@ class ZkAdmin(BaseAdmin):
     def new_events(self) -> list[dict[str, object]]:
         """Return the events that were added to the history since the last call. The first call returns none."""
         directory = f"{state_path()}/history"
+        # `reply_if_readable` waits for the reply. It returns None for a znode that is missing or may not be read.
         names = set(
             reply_if_readable(self.client.get_children_async(directory), self.deadline, directory) or ()
         )
@@ -542,7 +556,8 @@ class ZkAdmin(BaseAdmin):
         self._event_names = {data: name for data, name in self._event_names.items() if name in names}
         events = []
         for path, (data, _) in nodes.items():
-            if data not in self._event_names:  # else its writer has stored it again after a lost reply
+            # Skip data that is already known under another name: its writer has stored it again after a lost reply.
+            if data not in self._event_names:
                 self._event_names[data] = path.removeprefix(f"{directory}/")
                 events.append(json_object(data) or {})
         return events
@@ -575,6 +590,7 @@ class ZkAdmin(BaseAdmin):
 
     def contended_queues(self, root: str) -> Iterator[MembersAndLimit]:
         with self._partial_at_deadline():
+            # The idle workers of a work queue also wait in a queue, but for items, not for each other.
             yield from iter_queues(
                 self.client, root, self.deadline, self.unreadable, least=2, with_idle_workers=False
             )
@@ -603,6 +619,7 @@ class ZkAdmin(BaseAdmin):
 
         That takes a read of each znode, so it is skipped once half of ``--timeout`` has passed.
         """
+        # The records of a job's slots have no limit, and there may be hundreds of them.
         candidates = [path for path in leaves if not path.rpartition("/")[2].startswith("slot-")]
         if candidates and (self.deadline.remaining() or 0.0) < self._settings.timeout / 2:
             self._lacks_idle_limits = True
@@ -640,6 +657,7 @@ class ZkAdmin(BaseAdmin):
             node = znodes.get(path, client=self.coordinator, timeout=self.deadline)
             if node is None or not decode_limit(node.data):
                 return True
+            # This fails if the znode has changed since it was read. Then check for members again.
             if znodes.replace(path, node, b"", client=self.coordinator, timeout=self.deadline):
                 return True
         return False
@@ -663,6 +681,7 @@ class ZkAdmin(BaseAdmin):
         return {path: data or b"" for path, (data, _) in nodes.items()}
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
+        # `with_leaves` has the znodes for whose data `slots_of` has returned a prefix: the records of jobs.
         if self._reader is not None:
             return sorted(self._reader.directories.with_leaves)
         directories = self._read_directories(root)
@@ -672,6 +691,7 @@ class ZkAdmin(BaseAdmin):
     def known_paths(self, root: str) -> set[str]:
         with collecting_unreadable(set()):  # a suggestion need not be complete
             directories = self._read_directories(root)
+        # Leave out the locks of jobs (`with_leaves`): a user names the job itself.
         return directories.paths - {job_lock_path(job) for job in directories.with_leaves} - {"/"}
 
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
@@ -679,6 +699,7 @@ class ZkAdmin(BaseAdmin):
         self._reader = reader
         if not self.client.connected:
             raise ConnectionLostError("there is no connection")
+        # The reader yields after each part that it has read into its table. An empty table is not worth showing.
         yield from (None for _ in reader.refresh(self.client, self.deadline, until) if len(reader.table))
         self.unreadable: list[str] = sorted(reader.unreadable)
         self.deferred_members: int = reader.unread
@@ -688,6 +709,7 @@ class ZkAdmin(BaseAdmin):
         if self._reader is None:
             return ()
         idle_limits = self._reader.directories.idle_limits.items()
+        # An idle semaphore has no holders, waiters, times or members, and its sequence numbers are unknown.
         idle_rows = (
             LockRow(path, "semaphore", 0, 0, None, None, None, (), limit) for path, limit in idle_limits
         )
@@ -711,6 +733,8 @@ class ZkAdmin(BaseAdmin):
         return self.client
 
     def is_held_without_queue(self, holder: Member, path: str) -> bool:
+        # A name that is not that of a member of a queue belongs to a single ephemeral znode, or to a permit of
+        # kazoo's semaphore. Curator's semaphore keeps its permits in ``PATH/leases``.
         return parse_member(holder.name) is None or holder.path == f"{path}/leases"
 
     def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
@@ -731,6 +755,7 @@ class ZkAdmin(BaseAdmin):
     def _read_directories(self, root: str) -> DirectoryTree:
         """Walk the whole tree under `root`, and return its directories."""
         directories = DirectoryTree(root, slots_of)
+        # The refresh reads only while it is iterated.
         for _ in directories.refresh(self.client, self.deadline):
             continue
         return directories
@@ -766,6 +791,7 @@ def reporting_slow_wait(settings: CliSettings) -> Iterator[Callable[[], object]]
     logger = logging.getLogger("zkcoord")
     null_handler = logging.NullHandler()
     try:
+        # Without any handler, `logging` would print warnings to stderr.
         logger.addHandler(null_handler)
         if sys.stderr.isatty():
             timer.start()
@@ -787,6 +813,7 @@ def open_zk_admin(settings: CliSettings) -> Iterator[ZkAdmin]:
         admin = ZkAdmin(settings, coordinator, before_output)
         admin.deadline.at = deadline.at_least(_MIN_READ_S).at
         try:
+            # Within `collecting_unreadable`, each read that an ACL refuses adds its path to this set.
             with admin.explaining_timeout(), collecting_unreadable(admin.unreadable_znodes):
                 yield admin
         except click.exceptions.Exit:  # also a result, for example that no holder has this token

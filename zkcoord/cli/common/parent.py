@@ -52,6 +52,8 @@ def ended_with_parent() -> Iterator[Callable[[], None]]:
                 _platform.wake_main_thread()
 
     with ExitStack() as stack:
+        # `wake_main_thread` sends `WAKE_SIGNAL`, which is SIGURG, or 0 on a system without it. Only the main thread can
+        # install a handler. Otherwise, only the yielded function checks.
         if _platform.WAKE_SIGNAL and threading.current_thread() is threading.main_thread():
             # Install the handler now, and restore the previous one at the end.
             stack.callback(signal.signal, _platform.WAKE_SIGNAL, signal.signal(_platform.WAKE_SIGNAL, wake))

@@ -2,7 +2,8 @@
 The dead letters of a work queue: items that failed too often. `WorkQueue` and `zkcoord dead` both use this.
 
 To *revive* a dead letter puts it back into the queue, and to *discard* it deletes it. An *entry* is the parsed name
-of a dead letter's znode.
+of a dead letter's znode. The queue's *layout* object creates its directories and items. *Version 1* is an older form in
+which a queue may be stored.
 
 One transaction deletes a dead letter and creates its new item, so no interruption or race loses or doubles it. Two
 dead letters can have the same id, if `put` has added their item twice.
@@ -46,6 +47,7 @@ class AsyncDeadLetters:
     async def entries(self, deadline: Deadline) -> list[ItemName]:
         """Return all dead items, by priority and then oldest first. This writes nothing."""
         names = await znodes.children_async(self._directory, **self._layout.call_options(deadline)) or []
+        # `parse_old` parses the names of version 1. Entries compare by priority and then by age.
         return sorted(entry for name in names if (entry := parse_item_name(name) or parse_old(name)))
 
     async def converted_entries(self, deadline: Deadline) -> list[ItemName]:
@@ -53,6 +55,7 @@ class AsyncDeadLetters:
         await self._layout.ensure_for_reading(deadline)
         entries = await self.entries(deadline)
         names = (entry.name for entry in entries)
+        # This gives the dead letters of version 1 new names, and returns whether the listing is outdated now.
         if await move_old_async(self._layout.path, "dead", names, self._layout.client, deadline):
             return await self.entries(deadline)
         return entries
@@ -79,12 +82,15 @@ class AsyncDeadLetters:
         removed: list[ItemName] = []
         maybe_removed: set[ItemName] = set()  # the reply to their transaction was lost
         max_batch_size = len(entries)
+        # Each pass finds out which entries are left, and then removes them in batches. Another pass follows a lost
+        # connection, or a failed transaction of a revival.
         while entries:
             batch: dict[ItemName, bytes] = {}
             try:
                 if revives:
                     nodes = await self._fetch(entries, deadline)
                     present = set(nodes)
+                    # Skip a znode to which somebody has added children, since it cannot be deleted.
                     data_by_entry = {
                         entry: node.data for entry, node in nodes.items() if not node.stat.numChildren
                     }
@@ -104,11 +110,13 @@ class AsyncDeadLetters:
                         continue
                     entries = entries[len(batch) :]
             except ConnectionLostError as error:
+                # `maybe_applied` says that the failed request may have taken effect.
                 maybe_removed.update(batch if error.maybe_applied else ())
                 if deadline.is_over or isinstance(error, LoginRefusedError):
                     error.maybe_applied = bool(maybe_removed)
                     raise
         for priority in _priority_directories(removed) if revives else ():
+            # Tell this client's consumer that the directory has new items, so that it need not wait for its watch.
             self._layout.on_put(priority)
         return removed
 
@@ -126,12 +134,14 @@ class AsyncDeadLetters:
             copies = entries_by_id.get(str(item_id), [])
             for entry in copies:
                 try:
-                    # Skip a cached entry that is gone: after a lost reply, it would count as discarded.
+                    # Before a discard, skip a cached entry that is gone. Otherwise, after a lost reply, `remove`
+                    # would count it as discarded by this call.
                     if not (is_fresh or revives or await self._fetch([entry], deadline)):
                         continue
                 except ConfigError:  # the dead letter may not be read, so the new listing decides
                     break
                 if await self.remove([entry], deadline, revives=revives):
+                    # Keep the id in the cache while further copies may be left.
                     if entry is copies[-1]:
                         entries_by_id.pop(item_id, None)
                     return True
@@ -144,6 +154,7 @@ class AsyncDeadLetters:
         batch: dict[ItemName, bytes] = {}
         size = 0
         for entry in entries:
+            # The path counts twice: for the deletion, and as an estimate for the new item's path.
             size += 2 * len(self._directory + entry.name) + len(data_by_entry[entry])
             if batch and size > _MAX_TRANSACTION_BYTES:
                 break
@@ -161,6 +172,7 @@ class AsyncDeadLetters:
             for entry, data in batch.items():
                 writes.delete(f"{self._directory}/{entry.name}")
                 if revives:
+                    # The new item has no delay and no earlier attempts: those are the two zeros.
                     self._layout.add_to_transaction(
                         {item_prefix(entry.priority, 0, 0, entry.id): data}, writes
                     )
@@ -169,6 +181,7 @@ class AsyncDeadLetters:
             await self._layout.ensure_directories(deadline, f"items/{priority}")
         if await znodes.transaction_async(write, **self._layout.call_options(deadline)):
             return True
+        # The layout remembers which directories exist. One of them may be gone, so have it check them again.
         self._layout.forget_directories()
         return False
 

@@ -6,6 +6,10 @@ that expires unless it is written again. A member's ``owner`` is its id, and its
 list. An *edit* replaces a part of the text if that part is still there. A semaphore's *limit* is its number of permits;
 a *persistent* limit was set by `resize`, and stays in the store without members.
 
+A member's ``demand`` is "r" to read, "w" to write, or a number of permits, and its *rule* says whom it must wait for.
+Its ``state`` is `JOINED` for a new entry, which may hold or wait, `HOLDS` if it is known to hold, or `BROKEN` with a
+time after an operator has ended its hold. A member is *granted* if the members ahead of it let it hold the lock.
+
 Each method is made of requests to the store's `ParticipantBackend`, and is safe to repeat.
 """
 
@@ -140,6 +144,7 @@ class StoredParticipants:
         believes that it holds the lock. The list is deleted with its last member, unless it has a persistent limit.
         """
         owners = [member.owner for member in gone]
+        # An empty snapshot describes a free path.
         free_path = ParticipantsSnapshot(is_changed=True)
         leaves_list_unused = len(gone) == len(seen.members) and not seen.has_persistent_limit
         if leaves_list_unused and self.participant_backend.delete_if_unchanged(
@@ -148,7 +153,7 @@ class StoredParticipants:
             return Participants(self.path, free_path)
         if not gone:
             return self.read(connection)
-        # The members ahead of the removed ones have been notified before, or never waited.
+        # The members ahead of the removed ones gain nothing: they have been notified before, or never waited.
         owners_ahead = {
             *takewhile(lambda owner: owner not in owners, (member.owner for member in seen.members))
         }
@@ -159,13 +164,16 @@ class StoredParticipants:
             for owner, token in _newly_granted(gone, remaining, seen.limit, owners_ahead)
             if owner not in self._waiters.by_id
         }
+        # An edit without a new text deletes the entry.
         edits = [ParticipantEdit(member.owner, member.text) for member in gone]
+        # A write keeps the list for at least this long. With 0, it asks for no more time.
         span_us = PERSISTENT_LIMIT_TTL_US if seen.has_persistent_limit else 0
         updated = self.apply_edits(connection, edits, span_us, notified)
         if updated.is_unused and self.participant_backend.delete_if_unchanged(
             connection, self.path, updated.snapshot.text, ()
         ):
             return Participants(self.path, free_path._replace(is_changed=updated.snapshot.is_changed))
+        # The list may differ from `seen`. Notify the waiters that were not foreseen, and those of this process.
         if updated.members and updated.snapshot.is_changed:
             self._notify(
                 connection, _newly_granted(gone, updated.members, updated.limit, {*owners_ahead, *notified})
@@ -184,6 +192,7 @@ class StoredParticipants:
         """Wake waiters, given as (id, token): those of this process directly, others through the store."""
         remote_tokens = {}
         for owner, token in waiters:
+            # `by_id` has a pair for each waiter: its path, and its acquire.
             if local_waiter := self._waiters.by_id.get(owner):
                 local_waiter[1].wake(token)
             else:
@@ -199,8 +208,10 @@ class StoredParticipants:
 
         Return the error if the path has another kind of lock; else None.
         """
+        # This rule has a weight of 1 and no limit, so it fits any semaphore.
         rule = semaphore_rule(1, None)
         new_limit_text = limit_text(limit, True)
+        # Each pass makes one change, which does nothing if another client was faster, until the list has the new limit.
         while True:
             participants = self.remove_expired(connection, participants)
             if error := participants.conflict_error(rule):
@@ -218,6 +229,7 @@ class StoredParticipants:
                 granted_after = [*granted_participants(participants.members, limit)]
                 above_new_limit = granted_before[len(granted_after) :]
                 edits = [_with_state(member, HOLDS) for member in above_new_limit if member.state == JOINED]
+                # The last edit belongs to no member: it replaces the limit in the list's header.
                 participants = self.apply_edits(
                     connection,
                     [*edits, ParticipantEdit("", old_limit_text, new_limit_text)],
@@ -228,6 +240,7 @@ class StoredParticipants:
         """
         If the path is free, but this process has seen a persistent limit there, store that again. Return the list.
         """
+        # The snapshot's `owner` is empty only if the path is free.
         if participants.snapshot.owner or not (limit := _limits.get(self._limit_key)):
             return participants
         participants = self._create_with_limit(connection, limit)
@@ -250,6 +263,7 @@ class StoredParticipants:
 
     def _create_with_limit(self, connection: object, limit: int) -> Participants:
         """Store an empty list with a persistent limit, unless the path is in use. Return what is there."""
+        # A join begins the list. Its entry has a random id and no text, so it adds no member.
         empty_entry = ParticipantEdit(os.urandom(16).hex(), "")
         header = header_of(semaphore_rule(1, limit), is_kept=True)
         return self.join(connection, empty_entry, PERSISTENT_LIMIT_TTL_US, semaphore_rule(1, None), header)
@@ -269,6 +283,7 @@ class StoredParticipants:
         Its entry keeps its expiry. A writer that also holds the read side has two members with this token.
         """
         participants = self.read(connection)
+        # An edit does nothing if the holder has renewed its entry meanwhile. Repeat until all matches are marked.
         while True:
             holders = participants.holders()
             matches = [
@@ -296,12 +311,14 @@ def queue_entries_of(participants: Participants, descriptions: Mapping[str, byte
     holders = participants.holders()
     return [
         QueueEntry(
+            # Listings recognize a broken hold by a special owner, which includes the time of the break.
             broken_owner(int(member.state.removeprefix(BROKEN))) if member.is_broken else member.owner,
             descriptions.get(member.owner, b""),
             token=int(member.token) if member.owner in holders else 0,
             sequence=0 if member.owner in holders else int(member.token),
             kind=member.kind,
             remaining_s=participants.remaining_s(member),
+            # The rule of a reader or writer has the weight 0.
             weight=rule_of(member.demand).weight or 1,
             limit=participants.limit,
         )
@@ -321,6 +338,7 @@ def _newly_granted(
     """
     if limit is None and all(member.demand == "r" for member in (*gone, *members)):
         return  # readers never wait for each other
+    # This puts `gone` at the front. So members that were ahead of them may seem newly granted, and belong in `skipped`.
     granted_before = (
         {member.owner for member in granted_participants([*gone, *members], limit)} if gone else ()
     )

@@ -46,9 +46,13 @@ def request_release(
         if znode is None or znode.stat.czxid != holder.token:
             return False
         if breaks:
+            # A request in Curator's form has replaced the holder's description. `holder.raw` has the data as
+            # listed.
             logged_data = holder.raw if znode.data == CURATOR_REVOKE_DATA else znode.data
             is_done = delete(path, version=znode.stat.version, client=coordinator, timeout=deadline)
         else:
+            # This returns `CURATOR_REVOKE_DATA` for a holder that does not understand zkcoord's request. That
+            # replaces the holder's description, so the log gets the old data.
             revoke_data = with_revoke_request(znode.data, reason)
             logged_data = znode.data if revoke_data == CURATOR_REVOKE_DATA else revoke_data
             is_done = replace(path, znode, revoke_data, client=coordinator, timeout=deadline)
@@ -56,6 +60,7 @@ def request_release(
     log.warning(event, path=path, token=holder.token, holder=describe(holder.name, logged_data))
     fields: dict[str, object] = {"holder": identity_fields(holder), "reason": reason}
     if holder.kind in ("read", "permit") and not is_last:
+        # Without this field, the thread that writes the history would search for the successor.
         fields["taken_over_by"] = None
     coordinator.notes.record_action(action, holder.path, holder.token, **fields)
     return True

@@ -34,7 +34,8 @@ class KazooWatcher:
     """A kazoo watcher that calls a function. Equal watchers count as one, so repeated reads do not pile them up."""
 
     callback: Callable[[], object]
-    # Lets `QuickHandler` call this watcher on kazoo's connection thread, so the callback must not block.
+    # Lets zkcoord's handler for kazoo (`QuickHandler`) call this watcher on kazoo's connection thread, so the callback
+    # must not block.
     is_quick: ClassVar[bool] = True
 
     def __call__(self, event: WatchedEvent) -> None:
@@ -54,6 +55,7 @@ def remove_later(
     """
     if not sys.is_finalizing() and kazoo_private.is_live(client):
         sweep: Any = _WatcherRemover(client, watcher, paths, is_needed)
+        # Queue a dummy request. Replies come in order, so its reply shows that all earlier requests have theirs.
         client._call(Exists(full_path(client, "/"), None), sweep)
 
 
@@ -72,14 +74,18 @@ class _WatcherRemover:
         """Remove the watcher from kazoo's tables, and queue a removal for each watch that nobody else needs."""
         client = self.client
         removals = []
-        # The server is about to set these watches again, for somebody who needs them.
+        # kazoo's `_pending` has the requests that were sent, and have no reply yet. The server is about to set their
+        # watches, for somebody who needs them.
         requested_watches = {
             (_CHILDREN if isinstance(request, GetChildren | GetChildren2) else _DATA, request.path)
             for request, *_ in client._pending.copy()
             if getattr(request, "watcher", None)
         }
+        # zkcoord's locks have session objects on top of a kazoo client. These keep their watches in tables of their
+        # own.
         sessions = [session for session in all_sessions() if session.client is client]
         lock_watch_tables = [session.watches for session in sessions]
+        # Not every server has ``removeWatches``. Each session learns that from the replies, through such a callback.
         probing_callbacks = [
             session.operations.probing_callback(protocol.REMOVE_WATCHES, session.connection_count)
             for session in sessions
@@ -99,7 +105,9 @@ class _WatcherRemover:
         is_unsupported = any(
             protocol.REMOVE_WATCHES in session.operations.unsupported for session in sessions
         )
+        # kazoo sends one request for each byte that `wake` writes. `wake` returns False if they do not all fit.
         if removals and not is_unsupported and kazoo_private.wake(client, len(removals)):
+            # kazoo's queue has pairs of a request and its result object. A removal is both.
             client._queue.extendleft(zip(removals, removals, strict=True))
 
     def set_exception(self, error: BaseException) -> None:
@@ -134,9 +142,11 @@ class _RemoveWatchesRequest:
 
         Their requests bypass kazoo's queue, so a lock may have set this watch just before it was removed.
         """
-        self._report(0)
+        self._report(0)  # success
         for session in all_sessions():
             if session.client is self.client:
+                # The second argument is the kind of event. Any kind but CHILDREN_CHANGED goes to the watches on the
+                # data.
                 session.fire_watches(self.path, 0 if self.kind == _DATA else protocol.CHILDREN_CHANGED)
 
     def set_exception(self, error: BaseException) -> None:
