@@ -5,6 +5,7 @@ Consecutive lines that end in ``# |`` are one step. Its first line may call some
 its last line may end with one call; nothing else in it may be a place where CPython looks for signals.
 """
 
+import ast
 import dis
 import re
 from collections.abc import Iterator
@@ -82,6 +83,24 @@ def leaves(first_line: list[dis.Instruction], jump: dis.Instruction) -> bool:
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.stem)
 def test_no_signal_can_strike_within_a_step(path: Path) -> None:
     assert [] == gaps(path.read_text())
+
+
+@pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.stem)
+def test_a_marked_statement_is_not_wrapped(path: Path) -> None:
+    """The formatter leaves the mark on the last line only, so the step would be read as two, with a gap."""
+    source = path.read_text()
+    marked_lines = {number for lines in steps(source) for number in lines}
+
+    wrapped_lines = [
+        node.lineno
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.stmt | ast.expr)
+        and not hasattr(node, "body")
+        and node.end_lineno in marked_lines
+        and node.lineno not in marked_lines
+    ]
+
+    assert [] == wrapped_lines
 
 
 def test_there_are_steps() -> None:
