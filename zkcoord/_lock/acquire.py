@@ -4,7 +4,8 @@ The part of acquiring a lock that is the same on every store: what happens in th
 An *owner* is the thread, task or name (``owner=``) for which a lock is acquired. Each successful acquire
 returns a *grant*. All grants of one owner on one lock share a *hold*, which is the lock as the store knows
 it. A *member* is an entry in a lock's queue, such as a znode. A *key* is (path, marker, owner key), where the
-marker is the kind of member, such as reader or writer. A multi-lock has one key for each of its paths.
+marker is the kind of member, such as reader or writer. A multi-lock has one key for each of its paths. A *rule*
+has a member's marker, and its *blockers*: the markers of the members that it waits for.
 
 An acquire first looks up its keys in the client's `OwnerTable`:
 
@@ -97,6 +98,7 @@ class OwnerTable(dict[HoldKey, "BaseAcquire | Hold"]):
             self.update(dict.fromkeys(new_keys, hold))
             for key in old_keys:
                 remove_if_same(self, key, hold)
+        # None if no task is running, or the new owner is a name, which belongs to no single task.
         hold.task = running_task(new_keys)
         hold.caller = None  # the new owner's grant sets it
         return True
@@ -160,6 +162,8 @@ class BaseAcquire:
 
     def post(self, event: Event | None) -> None:
         """Send an event to this acquire; None only wakes it. Safe from any thread."""
+        # Mail is a function and three arguments, from which the receiver computes the event. `event_itself` returns the
+        # first.
         self.mailbox.put((event_itself, event, None, None))
 
     def next(self) -> Procedure[Event | None]:
@@ -189,7 +193,9 @@ class BaseAcquire:
         # Only under these frameworks can a transaction keep a lock.
         if "django.db" in sys.modules or "sqlalchemy" in sys.modules:
             self.deadlock_check_at = clock.now() + waits.MAX_WAIT_S
+            # `keeping_transactions` has the transactions that keep a lock now.
             if keeping_transactions and self._take_over_kept_locks():
+                # `nodes` are the hold's members, and 0 is the number of members that were ahead.
                 return Acquired(self.hold_ref[0].nodes, 0)
         for key in sorted(keys):  # in one order, so that two multi-locks of an owner cannot deadlock
             while True:
@@ -208,6 +214,8 @@ class BaseAcquire:
                 is_held = entry.loss() is None
                 if is_held and entry.grant_count:
                     self._check_reentry(entry, has_all_paths)
+                # `add_grant` counts another grant, and stores `hold_ref` in this acquire. It returns False if the
+                # hold's last grant has been released meanwhile.
                 if is_held and entry.add_grant(self, hold_ref):
                     return Acquired(entry.nodes, 0)
                 remove_if_same(owners, key, entry)  # the hold was released or lost
@@ -250,7 +258,7 @@ class BaseAcquire:
             hold = self._owners.find((path, marker, self.owner.key))
             if hold is None:
                 continue
-            # `sibling` marks the other side.
+            # `sibling` is the marker of the other side, and `is_shared` says that this acquire is a reader.
             if marker == spec.sibling and (spec.is_shared or self.is_upgrade):
                 self._check_caller(hold, must_own_all_grants=self.is_upgrade)
                 return hold
@@ -269,7 +277,8 @@ class BaseAcquire:
         If the program acquires a kept lock again in the transaction that keeps it, it must not wait for
         itself. So it takes over the hold, whoever the owner was, and even if the lock is not reentrant.
 
-        A lock that the transaction of another request keeps is only taken over by the same named owner.
+        A *request* is here one that the application serves, such as a web request. A lock that the transaction of
+        another request keeps is only taken over by the same named owner.
 
         Returns:
             Whether this acquire now has its grant. If not, a hold may still have been transferred, and become
@@ -305,17 +314,19 @@ class BaseAcquire:
                         owners.change_owner(hold, kept_spec, f"name:{new_owner_key()}")
                         continue
                 # `key[:2]` is the path and the marker, without the owner.
-                covers_request = {key[:2] for key in self.keys} <= {key[:2] for key in hold.keys}
-                # Only a semaphore has a weight: the number of permits.
-                if rule.weight and not (covers_request and rule.weight <= kept_spec.rule.weight):
+                covers_acquire = {key[:2] for key in self.keys} <= {key[:2] for key in hold.keys}
+                # Only a semaphore has a weight: the number of permits. Its kept hold must have at least as many as this
+                # acquire needs.
+                if rule.weight and not (covers_acquire and rule.weight <= kept_spec.rule.weight):
                     continue
-                if not covers_request and len(paths) > 1:
+                if not covers_acquire and len(paths) > 1:
                     raise AlreadyHeldError(
                         self.spec.display_path, f"{kept.why_still_held}, and {_PARTIAL_OVERLAP_TEXT}"
                     )
+                # `add_grant` also fills `self.hold_ref`, from which the caller takes the hold.
                 if (
                     owners.change_owner(hold, kept_spec, self.owner.key)
-                    and covers_request
+                    and covers_acquire
                     and hold.add_grant(self, [hold])
                 ):
                     return True
@@ -338,7 +349,8 @@ class BaseAcquire:
         paths, if the lock is not reentrant, or if the holder is separate code that only shares this thread.
         """
         if hold.linger is not None and hold.is_idle:
-            # With ``linger=``, a hold outlives its last grant. The task that used it then no longer holds it.
+            # With ``linger=``, a hold outlives its last grant. The task that used it then no longer holds it, so
+            # `resume` records the running task instead.
             hold.linger.resume()
         if hold.is_held_by_other_task:
             raise AlreadyHeldError(self.spec.display_path, HELD_BY_TASK)
@@ -365,6 +377,8 @@ class BaseAcquire:
         must not be inside the lock together. It is enough that one of the hold's grants is this caller's, unless
         `must_own_all_grants` is set. An upgrade sets it, since no other reader may be inside with the writer.
         """
+        # `why_separate` returns a message if the running code is another caller than the given one, else None.
+        # `hold.caller` is checked first, so that the grants need not be listed in the usual case.
         first_conflict = why_separate(hold.caller, self.owner)
         if first_conflict or (must_own_all_grants and hold.caller is not None):
             callers: list[Caller | None] = [grant._caller for grant in hold.open_grants()] or [hold.caller]
@@ -388,8 +402,10 @@ class BaseAcquire:
             # The other reader would wait in the queue for its owner's write lock. Make it use that hold instead.
             other.post(Stop(HasPairedHold()))
         self.has_waited = True
+        # An upgrade must not wait. But the other acquire, a blocking one, waits for this owner's read lock to be
+        # released.
         if paired_hold is not None and self.is_upgrade and not other.is_try:
-            return Stop(TimedOut())  # the other acquire waits for this owner's read lock to be released
+            return Stop(TimedOut())
         other.waiting_acquires.append(self)
         while self._owners.get(key) is other:
             event = yield from self.next()

@@ -15,8 +15,8 @@ from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
-#: In a text that is written, the store replaces these: by a new fencing token, and by the time `span_us` from
-#: now. A token is the store's clock in µs, but larger than the path's last token.
+#: In a text that is written, the store replaces these: the first by a new fencing token, and the second by the time at
+#: which the operation's `span_us` ends. A token is the store's clock in µs, but larger than the path's last token.
 TOKEN_PLACEHOLDER = "#"
 EXPIRY_PLACEHOLDER = "@"
 
@@ -28,6 +28,7 @@ NO_NOTIFICATIONS: Mapping[str, int] = MappingProxyType({})
 
 def owners_in(text: str) -> list[str]:
     """Return the owners of the entries in a participant list."""
+    # The entries follow the last quote of the header, as in ``{"v":1,…,"members":"ENTRY;ENTRY;"}``.
     entries = text.removesuffix(PARTICIPANTS_END).rpartition('"')[2]
     return [entry.partition(" ")[0] for entry in entries.split(";")[:-1]]
 
@@ -95,7 +96,8 @@ class ParticipantBackend(Protocol):
         """
         Append ``entry.new`` to the list if that contains `match`, meets `condition`, and lacks ``entry.owner``.
 
-        If the path is free, begin a list with the text `header`, unless that is empty.
+        `match` is a text that occurs only in lists of the kind of lock, and the number of permits, that the caller may
+        join. If the path is free, begin a list with the text `header`, unless that is empty.
         """
 
     def apply_edits(
@@ -109,7 +111,7 @@ class ParticipantBackend(Protocol):
         """
         Make the edits whose old text is in the list.
 
-        If any edit is made, also `notify` the owners in `notified`; in the same request, if the store can.
+        If any edit is made, also call `notify` with `notified` as its `tokens`; in the same request, if the store can.
         """
 
     def max_edits(self, connection: Any) -> int:

@@ -77,15 +77,17 @@ class RedisLoopConnection:
 
         Return False if the loop cannot watch the socket, or the server is refusing grants for lack of memory.
         """
+        # zkcoord's check of the server's memory, if the server reports it. `is_refusing` says that the last check has
+        # refused a lock.
         if (eviction := self._connection.zkcoord_eviction) is not None and eviction.is_refusing:
-            return False  # on this path, each refusal for lack of memory would cost the connection
+            return False  # during a loan, each such refusal would cost the connection
         watcher = _watchers.get(self._socket)
         if watcher is None or watcher.loop is not loop:
             try:
                 watcher = _SocketWatcher(loop, self._socket)
                 _watchers[self._socket] = watcher
             except (NotImplementedError, OSError) as error:  # an unusual loop, or no file descriptor is left
-                if is_from_handler(error):
+                if is_from_handler(error):  # an exception of a signal handler must reach the program
                     raise
                 return False
         self._watcher = watcher
@@ -106,6 +108,7 @@ class RedisLoopConnection:
         """Send the queued requests. Raises `ConnectionError` if Sentinel has named another master."""
         connection, unsent, self._unsent = self._connection, self._unsent, []
         if unsent:
+            # Only a connection whose server Sentinel has named has this watch of the master.
             if (watch := connection.zkcoord_watch) is not None:
                 watch.check(connection)
             connection.send_packed_command([b"".join(unsent)], check_health=False)
@@ -122,6 +125,7 @@ class RedisLoopConnection:
             except self._errors.NoScriptError:
                 self._send(*self._calls.popleft(), "EVAL")
             except self._errors.ConnectionError as error:
+                # redis-py reports a socket that has no more data yet as a `ConnectionError`.
                 if isinstance(error.__context__, _WOULD_BLOCK):
                     return None
                 raise

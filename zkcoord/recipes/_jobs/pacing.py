@@ -14,7 +14,8 @@ from collections import deque
 #: At most this many starting jobs wait for their store's first reply at a time.
 MAX_STARTING = 16
 
-#: If none of them gets a reply for this many seconds, more jobs may start, since those may use another store.
+#: If no starting job gets a reply for this many seconds, more jobs may start, since the queued jobs may use another
+#: store.
 STALLED_S = 1.0
 
 

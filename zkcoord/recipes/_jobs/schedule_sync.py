@@ -6,10 +6,14 @@ A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A job stores one sched
 schedule run it. When a timer with another schedule appears, as in a deployment, it opens a *dispute*, which
 is a record below the job. The hosts with the stored schedule then write *heartbeats* to that record, and the
 other timers may replace the schedule once the heartbeats stop. `disputes` has the rules. A *slot* is the run
-that belongs to one planned time, and its `asked` is that time.
+that belongs to one planned time, and its `asked` is that time. The job's record is its *history*: its schedule,
+its last attempts, and its *plan*, which says which slot it has reached and when the next run is expected.
 
-During a dispute, each host makes a read and a write for the job every 1 to 25 s. A run that was due before a
-change happens only within ``catch_up``, and in three cases.
+In a dispute, `holder` is the schedule that has sent the last heartbeat, `rival` is the conflicting schedule, and
+`beat_s` is the time between two heartbeats. While it lasts, each host reads the job's records every 1 to 25 s, and
+each host with the stored schedule also writes a heartbeat.
+
+A run that was due before a change happens only within ``catch_up``, the job's limit for late runs, and in three cases.
 
 First, the newest time of the new schedule is caught up if it was missed, and the former schedule planned it
 too. ``zkcoord reschedule`` catches nothing up.
@@ -53,6 +57,7 @@ class ScheduleSync:
         self._schedule = schedule
         self._timetable = table
         self._warn = warn
+        # Encodes and decodes the dispute's JSON, which is marked as the data of a job by `RECIPE`.
         self._record = Record(f"{job.path}/{disputes.RECORD_NAME}", RECIPE)
         self._is_starting = True  # True until a poll has compared the two schedules
         self._conflict: ConflictingSchedule | None = None  # It is set while the job has another schedule.
@@ -70,10 +75,13 @@ class ScheduleSync:
         job = self._job
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         paths = [job.path, self._record.path, f"{job.path}/{pauses.RECORD_NAME}"]
+        # With `is_fresh`, the read is not answered by a database's standby, which may be behind.
         job_record, dispute_record, pauses_record = job.store.read(paths, deadline, is_fresh=True)
         history = history_of(Record(job.path, RECIPE).decode(job_record.data) if job_record else None)
         if history.plan is None:
+            # Store this timer's schedule, unless the job has one or is running. The result always has a plan.
             history = job.register_schedule(self._slots_around(known_since)[0], timeout=deadline)
+        # Without a record, this is a dispute that has long expired.
         dispute = dispute_of(self._record.decode(dispute_record.data) if dispute_record else None)
         now = clock.wall()
         last_slot, next_slot = self._slots_around(now)
@@ -89,11 +97,14 @@ class ScheduleSync:
         self._conflict = conflict
         self._is_starting = False
         job_pauses = pauses.pauses_of(self._record.decode(pauses_record.data) if pauses_record else None)
+        # When the job's next run outside an operator's pauses is expected, and when it is overdue; None if unknown.
         expected = job_pauses.next_run_times(history)
+        # This records the poll, and returns whether the hosts with the stored schedule count as gone.
         if conflict.may_replace(own_schedule, stored_schedule, dispute, expected, now):
             # The two schedules change roles in the dispute: the stored schedule becomes the conflicting one.
             next_at = max(now, expected[0] if expected else 0.0)
             stored_gap_s = history.plan.next_at - history.plan.asked if history.plan else gap_s
+            # `with_conflicting_schedule` may keep an earlier `rival`, so set that explicitly.
             dispute = replace(
                 dispute.with_conflicting_schedule(stored_schedule, next_at, stored_gap_s),
                 rival=stored_schedule,
@@ -102,6 +113,8 @@ class ScheduleSync:
             result = self._replace_schedule(dispute_record, dispute, last_slot, next_slot, deadline)
             return result or PollResult(False, history, min(_MAX_REPLACE_RETRY_S, dispute.beat_s))
 
+        # The result is unchanged if the dispute already lasts long enough for this schedule, with heartbeats as
+        # often as it needs them.
         updated_dispute = dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
         if updated_dispute != dispute:
             # If a heartbeat overtakes this write, the next poll records the conflicting schedule.
@@ -168,16 +181,22 @@ class ScheduleSync:
                     return None
                 old_history = self._job.read_history(deadline)
                 earlier_slot = None
+                # The first case of the module's docstring. The new plan then starts at the slot before the last, so
+                # that the last counts as missed.
                 if disputes.has_missed_shared_time(old_history, self._timetable, clock.wall()):
                     earlier_slot = planned_slot(
                         self._schedule, planned_time_before(self._timetable, last_slot.asked)
                     )
+                # `done_slot_name` names a slot of the new schedule that the former one has already done, or is
+                # None. `set_schedule` marks that slot as done.
                 new_history, done_slot_name = disputes.with_changed_schedule(
                     old_history, last_slot, next_slot, earlier_slot
                 )
                 self._job.set_schedule(grant, new_history, done_slot_name, deadline)
         except AcquireTimeoutError, GrantLostError:
             return None
+        # The second case of the module's docstring: the last attempt at the current slot, if it has failed or died.
+        # Its slot keeps its name and times, but gets the new schedule.
         run = disputes.unfinished_attempt(old_history, clock.wall())
         unfinished_slot = (
             None

@@ -4,8 +4,9 @@ Recognizes the exceptions and values with which a job's function signals to its 
 zkcoord normally retries a function that fails, until its *slot*, which is one scheduled time or named run of
 the job, has used up its attempts. But the queue must get such a signal at once, so the signal ends the call.
 
-A signal counts as a failed attempt: otherwise the queue's own retries, after each start by its scheduler, would repeat
-failing work beyond ``attempts``. Classes and methods are known by their package and name, so no queue is imported.
+A signal counts as a failed attempt, except that of Celery's `Task.replace`. Otherwise the queue's own retries, after
+each start by its scheduler, would repeat failing work beyond ``attempts``. Classes and methods are known by their
+package and name, so no queue is imported.
 """
 
 import sys
@@ -29,7 +30,8 @@ _FAILURE_SIGNALS = {
     "taskiq.TaskRejectedError",
 }
 
-#: Functions raise these after finished work, but also after failures. So nobody repeats the slot, and it is not done.
+#: Functions raise these after finished work, but also after failures. So, as a rule, nobody repeats the slot, and it
+#: does not count as done. `outcome_for_task_queue` has the two exceptions.
 _NO_RESULT_SIGNALS = {"celery.Ignore", "taskiq.NoResultError"}
 
 _UNKNOWN_OUTCOME_HINT = (
@@ -56,16 +58,19 @@ def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
             _qualified_name(frame.f_globals.get("__name__"), frame.f_code.co_qualname): frame
             for frame in frames
         }
-        # `Task.replace` has sent the task that does the work, so the slot is done. That is not so if it has
-        # replaced only a task that the function has called.
+        # Celery's `Task.replace` raises `Ignore` after it has sent the task that does the work, so the slot is done
+        # (exit code 0). That is not so if it has replaced only a task that the function has called directly.
         if (call := frames_by_function.get("celery.Task.replace")) and not call.f_locals[
             "self"
         ].request.called_directly:
             return AttemptOutcome(0, error=error, saw_no_loss=outcome.saw_no_loss)
+        # taskiq's `requeue` asks for a retry by raising `NoResultError`, so it is one failed attempt, as below.
+        # Otherwise the failure `is_final`: no host may retry the slot.
         if "taskiq.Context.requeue" not in frames_by_function:
             return replace(
                 outcome, error_text=f"{type(error).__name__}: {_UNKNOWN_OUTCOME_HINT}", is_final=True
             )
+    # With `is_for_task_queue`, the call does not retry, and hands the error or value to the queue at once.
     return replace(
         outcome,
         exit_code=1,
@@ -86,8 +91,10 @@ def _reaches_celery(queue_signal: object, names: set[str]) -> bool:
     Celery's classes can also come from another task, which the function has called or has waited for.
     """
     task = getattr(sys.modules.get("celery"), "current_task", None)
+    # Without a running task, no signal reaches Celery. With one, only a `Retry` can show that it is another task's.
     if not task or "celery.Retry" not in names:
         return bool(task)
-    # The retry of a task that is called as a function has no signature. An eager one is sent only by `apply`.
+    # The `Retry` of a task that is called as a function has no `sig`, the signature of the call to repeat. An eager
+    # `Retry` is only carried out by the `apply` around an eager task, so the running task must be eager, too.
     is_sent = task.request.is_eager or not getattr(queue_signal, "is_eager", False)
     return is_sent and getattr(queue_signal, "sig", None) is not None

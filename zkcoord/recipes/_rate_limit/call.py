@@ -25,8 +25,11 @@ class Booking(NamedTuple):
     """A start time that the writer has stored in the record, and the weights for which it was booked."""
 
     needs: Needs
-    start_at: float  # the stored time is not later, so the call may start from then on
-    due_at: float  # the stored time is hardly earlier, so lateness counts from then on
+    # The stored start counts from the write, whose exact time is unknown here. This is the latest that it can be, so
+    # the call may start from then on.
+    start_at: float
+    # The best estimate of the stored start. The call's lateness counts from then on.
+    due_at: float
 
 
 class Call:
@@ -44,7 +47,7 @@ class Call:
     def __init__(self, needs: Needs, deadline: Deadline, until: StopSignal | None) -> None:
         self.needs = needs
         self.windows = tuple(need.window for need in needs)
-        self.timeout_s = deadline.limit_s or 0.0
+        self.timeout_s = deadline.limit_s or 0.0  # the whole timeout; 0 if there is none
         self.deadline_at = inf if deadline.at is None else deadline.at
         self.until = until
         self.wakeup = Flag()
@@ -62,4 +65,5 @@ class Call:
             return False
         if any(need.weight > booked.weight for need, booked in zip(self.needs, booking.needs, strict=True)):
             return False
+        # A start that has already come is in time even after the deadline, since the call need not wait for it.
         return booking.start_at <= max(clock.now(), self.deadline_at)

@@ -7,7 +7,9 @@ connection, and only until that end.
 
 Three things wait for the end: the *grants* (acquired locks) that were given to `hold_until_commit`; ordinary locks that
 the transaction *keeps*, since it has written under them; and the releases of *places*, each of which is one name's hold
-on a reservation.
+on a reservation. A *reservation* is a lock that names hold instead of processes.
+
+To *fence* a grant makes the transaction lock the row of its `SqlLock`, so that the lock is not lost during the commit.
 """
 
 import os
@@ -29,8 +31,9 @@ from zkcoord._runtime.user_code import open_connections
 #: The attribute in which a connection has the `CommitHook` of its transaction.
 COMMIT_HOOK_ATTRIBUTE = "zkcoord_ending"
 
-#: The functions that release places at the end of a transaction, by the key of the place. All of one transaction get
-#: the same list as their argument, in which they record outages of the store.
+#: The functions that release places at the end of a transaction, by the key of the place: its path, its holder's name,
+#: and its record's version. All of one transaction get the same list as their argument. They record outages in it, so
+#: that only one of them waits for a store that does not answer.
 type PlaceReleases = dict[tuple[str, str, int], Callable[[list[object]], None]]
 
 
@@ -205,6 +208,7 @@ class CommitHook:
             else:
                 connection.rollback()
         except Exception as failure:
+            # An exception of a signal handler is raised as it is, and does not become a note.
             signals.reraise_if_from_handler(failure)
             error.add_note(f"rolling back failed as well: {failure!r}")
             connection.close()
@@ -220,6 +224,7 @@ class CommitHook:
 
     def _close(self, close: Callable[[], None]) -> None:
         """Close the connection, which ends the transaction, and release the locks."""
+        # Django refuses a close from another thread. Raise that before the ``try``, so that the locks stay held.
         self._connection.validate_thread_sharing()
         try:
             close()

@@ -50,8 +50,8 @@ DEFAULT_MAX_REQUEST_BYTES = 1_048_575
 class CreateContainer(Create2):
     """Create a znode that the server deletes after its last child (``OpCode.createContainer``, ZooKeeper 3.5.1)."""
 
-    type = 19
-    FLAGS = 4
+    type = 19  # the request's opcode
+    FLAGS = 4  # the `flags` to create it with: ZooKeeper's ``CreateMode.CONTAINER``
 
 
 def transaction_error_of(results: Iterable[object]) -> Exception | None:

@@ -5,6 +5,7 @@ I/O.
 A *member* is the znode of one holder or waiter, and a child of the lock's *directory*. The names of all members come
 from a listing, and already show who holds the lock. The caller then reads the data of the members that
 `members_to_read` returns. A *dialect* is the naming scheme that a library, such as Curator or kazoo, uses for members.
+A semaphore's *limit* is its number of permits.
 
 A member is read only once, because its description does not change. If there are too many new members for one refresh,
 holders are read first, then the first waiter of each lock.
@@ -111,6 +112,7 @@ class _QueueMembers:
             holders = sum(name in self.holders for name in names)
             last_sequence = max(self.names[name].sequence for name in names)
             held_times = [member.held_since or member.since for member in members if member.holds]
+            # A standby is a candidate in an election.
             waiting_times = [member.since for member in members if not (member.holds or is_standby(member))]
             yield LockRow(
                 path,
@@ -119,6 +121,7 @@ class _QueueMembers:
                 len(names) - holders,
                 min(filter(None, held_times), default=None),
                 min(filter(None, waiting_times), default=None),
+                # A negative number means that the counter has overflowed, as it does on servers before 3.6.
                 MAX_SEQUENCE - last_sequence if last_sequence >= 0 else 0,
                 members,
                 self.limit,
@@ -133,6 +136,7 @@ class _QueueMembers:
         """
         holds = name in self.holders
         held_since = member.held_since or self.granted_at.get(name)
+        # "permit-" in its name marks a member of a semaphore.
         limit = self.limit if self.names[name].marker == "permit-" else None
         if (holds, held_since, limit) == (member.holds, member.held_since, member.limit):
             return member
