@@ -2,8 +2,8 @@
 Adapts zkcoord to gevent, which may patch the standard library after zkcoord was imported.
 
 That happens under ``gunicorn -k gevent --preload``. zkcoord's modules then still have the names that they imported
-before: a wait for such a queue would stop all greenlets, and all greenlets would count as one thread, and so as one
-owner of a lock. `adopt_patches` updates these names. It changes no module but zkcoord's own.
+before: a wait for such a queue would stop all greenlets, and all greenlets would count as one thread, and so could
+all re-enter a lock that one of them holds. `adopt_patches` updates these names. It changes no module but zkcoord's own.
 """
 
 import sys
@@ -17,6 +17,7 @@ PATCHED_NAMES = (("queue", "SimpleQueue"), ("threading", "get_ident"))
 #: Functions that `adopt_patches` calls. Each updates other things that a module has derived from the standard library.
 hooks: list[Callable[[], None]] = []
 
+# Whether `adopt_patches` has succeeded. Other modules read this to call it only once, and to wait in gevent's way.
 has_adopted_patches = False
 
 
@@ -29,9 +30,10 @@ def threads_are_greenlets() -> bool:
 
 
 def adopt_patches() -> None:
-    """Make zkcoord's modules use gevent's queues and threads. Raise `ConfigError` if a wait would block them all."""
+    """Make zkcoord's modules use gevent's queues and threads. Raise `ConfigError` if a needed patch is missing."""
     global has_adopted_patches
     monkey = sys.modules["gevent.monkey"]
+    # Without these patches, a wait in one greenlet would block all others.
     if missing := [name for name in ("queue", "select") if not monkey.is_module_patched(name)]:
         raise ConfigError(
             f"gevent has patched threads, but not {' and '.join(missing)}: call monkey.patch_all() without exceptions"

@@ -60,6 +60,7 @@ class Replica:
     def apply(self, transaction: Transaction) -> tuple[ChangeResult, list[WatchEvent]]:
         """Apply the next transaction; return its result, and the watch events to send before the reply."""
         result, events = self.tree.apply(transaction)
+        # `fire` turns the tree's changes into an event for each watcher, and removes the one-shot watches.
         return result, self.watches.fire(events)
 
     def read(self, op: int, body: Record | None, client: ServerConnection) -> Record | None:
@@ -79,9 +80,11 @@ class Replica:
             case _, None:
                 raise OperationError(Code.MARSHALLING_ERROR)
             case Op.EXISTS, PathWatchRequest(path, watch):
+                # Of the reads, only ``exists`` rejects this character, as on a real server.
                 if "\0" in path:
                     raise OperationError(Code.BAD_ARGUMENTS)
                 if self.exists_needs_read and tree.find(path) is not None:
+                    # This only checks the permission: it raises if the client may not read the node.
                     self._readable_node(path, client)
                 if watch:  # even if the node does not exist: the watch fires when it is created
                     watches.data.add(path, watcher)
@@ -115,6 +118,7 @@ class Replica:
                 return IntResponse(tree.all_children_number(path))
             case Op.GET_ACL, PathRequest(path):
                 node = self._readable_node(path, client, Perm.READ | Perm.ADMIN)
+                # A client that may not change the ACL gets it without the password hashes.
                 acl = node.acl if has_permission(node.acl, Perm.ADMIN, client.auth) else masked(node.acl)
                 return GetACLResponse(acl, node.stat())
             case Op.WHO_AM_I, _:
@@ -124,8 +128,10 @@ class Replica:
                 return IntResponse(Code.OK)
             case Op.CHECK_WATCHES, PathTypeRequest(path, type_):
                 watcher_type = _to_enum(WatcherType, type_)
+                # A real server gives this error for a path without a slash.
                 if path and "/" not in path:
                     raise OperationError(Code.MARSHALLING_ERROR)
+                # The watch of any connection counts here, not only the client's own.
                 if not watches.contains(path, watcher_type):
                     raise OperationError(Code.NO_WATCHER)
                 return None
@@ -150,6 +156,7 @@ class Replica:
                 case GetDataResponse(data):
                     size += len(data or b"")
                 case TextsResponse(names):
+                    # Each name follows its length, which takes 4 bytes.
                     size += sum(4 + memory.text_bytes(name) for name in names)
             if size > memory.MAX_REQUEST_BYTES:
                 raise OperationError(Code.MARSHALLING_ERROR)
@@ -157,6 +164,7 @@ class Replica:
 
     def _read_part(self, part: SubRequest, client: ServerConnection) -> SubResult:
         """Handle one part of a multiRead, and ignore its watch flag. If the read fails, the result has the error."""
+        # `READ_OPS` are getData and getChildren. The first field of their bodies is the path.
         if part.op not in READ_OPS:
             raise OperationError(Code.MARSHALLING_ERROR)
         try:

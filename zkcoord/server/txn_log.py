@@ -92,7 +92,8 @@ def _write_acl(out: bytearray, acl: tuple[ACL, ...]) -> None:
 _open_acl = bytearray()
 _ACL.write(_open_acl, OPEN_ACL)
 _OPEN_ACL_BYTES = bytes(_open_acl)
-# How to read and write a path, and an ACL. Snapshots use these too.
+# How to read and write a path, and an ACL. Snapshots use these too. A `JuteField` is the pair of functions that read
+# and write one type in Jute, ZooKeeper's binary format.
 PATH = JuteField(TEXT.read, _write_text)
 ACLS = JuteField(_read_acl, _write_acl)
 
@@ -129,7 +130,9 @@ def encode_entry(transaction: Transaction, batch: int, is_first: bool) -> bytes:
     """
     change = transaction.change
     if isinstance(change, CheckNode):
-        change = Failed(Code.OK)  # a real server cannot load a log with a check outside a multi
+        # A real server cannot load a log with a check outside a multi. `Failed` changes nothing either, and can be
+        # loaded.
+        change = Failed(Code.OK)
     body = bytearray(_TRANSACTION_HEADER.size)
     type_ = _write_change(body, change)
     _TRANSACTION_HEADER.pack_into(
@@ -160,6 +163,9 @@ def _write_change(out: bytearray, change: Change) -> int:
 def _change_values(change: Change) -> tuple[int, tuple[Any, ...]]:
     """Return a change's type, and the values for that type's `_FIELDS`. Not for a multi or the end of a session."""
     match change:
+        # `owner` is 0 for a persistent node, a session's id for an ephemeral one, `CONTAINER_OWNER` for a container, or
+        # `TTL_OWNER` plus the time to live in ms, which is negative. `cversion` is how many children were ever created
+        # under the parent.
         case CreateNode(path, data, acl, owner, cversion, op):
             if owner == CONTAINER_OWNER:
                 return Op.CREATE_CONTAINER, (path, data, acl, cversion)
@@ -173,6 +179,7 @@ def _change_values(change: Change) -> tuple[int, tuple[Any, ...]]:
         case SetNodeACL(path, acl, version):
             return Op.SET_ACL, (path, acl, version)
         case CheckNode(path):
+            # The 0 stands for the version that was checked, which `CheckNode` does not keep.
             return Op.CHECK, (path, 0)
         case OpenSession(timeout_ms):
             return Op.CREATE_SESSION, (timeout_ms,)
@@ -291,9 +298,11 @@ class LogReader:
             _, batch_field, zxid, _, _ = _TRANSACTION_HEADER.unpack_from(body)
             batch = batch_field >> 1
             is_first = batch_field & 1
-            # The data of an incomplete entry may itself look like an entry, but has other numbers.
+            # The data of an incomplete entry may itself look like an entry, but has other numbers. Each entry counts
+            # the zxid up by one, and the file has room for fewer entries than this quotient.
             is_plausible = self._last_zxid < zxid <= self._last_zxid + data_end // _ENTRY_PREFIX.size
-            # The unreadable bytes belong to the batch of the last intact entry, or to the next batch.
+            # The unreadable bytes belong to the batch of the last intact entry, or to the next batch. If this entry is
+            # the first of that next batch, they belong to the earlier one.
             is_later_batch = batch > self.batch + 1 or (batch == self.batch + 1 and is_first)
             if is_plausible and (not self.file_identity or is_later_batch):
                 return True
@@ -302,6 +311,8 @@ class LogReader:
 
     def is_copied_while_written(self) -> bool:
         """Whether zeros follow up to the end of a page, as in a copy that was made while the file grew."""
+        # Round up to a whole page. If the page ends within the next entry's checksum and length, all of these must be
+        # zeros.
         page_end = -(-self.end // _PAGE_BYTES) * _PAGE_BYTES
         return not self._data[self.end : max(page_end, self.end + _ENTRY_PREFIX.size)].strip(b"\0")
 

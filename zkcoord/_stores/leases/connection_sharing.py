@@ -5,9 +5,11 @@ An *operation* is a function that needs a connection to Redis or a database: a c
 lock. Sharing begins with any connect that fails while another connection is open, since a full server cannot be
 recognized by its error: libpq has no code for it, and Redis with TLS only closes the socket. So the open connections
 may also be dead, as in a failover. Operations therefore connect again soon if no connection is returned to the pool.
+Apart from that, a *probe* is a connect that checks now and then whether the server accepts connections again.
 
-While connections are shared, renewals go first, and the waiters of locks poll instead of listening. Each operation that
-waits for a locked row delays all others on its connection, including renewals, by up to a second.
+While connections are shared, renewals go first, and the waiters of locks poll instead of listening for
+notifications. Each operation that waits for a locked row delays all others on its connection, including renewals, by
+up to a second.
 """
 
 from contextlib import suppress
@@ -81,6 +83,7 @@ class ConnectionSharing:
 
     def __init__(self) -> None:
         self.active_until: float = -inf
+        # This dict serves as an ordered set. The pool removes a waiter when its wait ends.
         self.waiters: dict[ConnectionWaiter, None] = {}
         self._connect_error_text = ""  # the text of the last failed connect
         self._max_connect_delay_s = _FIRST_CONNECT_DELAY_S
@@ -93,9 +96,11 @@ class ConnectionSharing:
         """
         self._tried_at = clock.now()
         self._connect_error_text = refusal
+        # If sharing is active already, this is not the first failed connect.
         self._max_connect_delay_s = (
             _MAX_CONNECT_DELAY_S if self._tried_at < self.active_until else _FIRST_CONNECT_DELAY_S
         )
+        # Sharing outlasts the next probe, which extends it if it fails, and ends it if it works.
         self.active_until = self._tried_at + 2 * _PROBE_INTERVAL_S
 
     def end(self) -> None:
@@ -119,8 +124,10 @@ class ConnectionSharing:
         Return whether a waiter should try another connect. If so, record the attempt, so that the others keep waiting.
         """
         delay_s = min(max(waiter.allowed_s / 4, _MIN_CONNECT_DELAY_S), self._max_connect_delay_s)
+        # For `delay_s`, no connection was returned and no connect was tried, so the open connections may be dead.
         may_hang = now >= max(self._tried_at, self._freed_at) + delay_s
-        # A renewal does not probe, since it would miss a free connection meanwhile.
+        # Otherwise only a caller's request on one of the pool's threads probes. A renewal does not, since it would miss
+        # a free connection meanwhile.
         if may_hang or (
             waiter.checkout.worker_group is WorkerGroup.CALLERS and now >= self._tried_at + _PROBE_INTERVAL_S
         ):

@@ -67,6 +67,7 @@ class BlockedError(Exception):
 class QueuedError(TimeoutError):
     """The server answers, but the caller's timeout has ended while this process had earlier requests to send."""
 
+    # Copying or unpickling an exception passes its message to the constructor, so arguments are accepted and ignored.
     def __init__(self, *_: object) -> None:
         super().__init__("the server answers, but this process had too many requests to send in that time")
 
@@ -95,6 +96,7 @@ def connection_lost_error(
 
 def no_reply_error(hosts: str) -> ConnectionLostError:
     """Return the error for a wait that has timed out before any request has failed."""
+    # `maybe_applied` tells the caller that the server may have carried out the request.
     return connection_lost_error(
         "the server did not answer in time", f"asked: {hosts}", maybe_applied=True, hosts=hosts
     )
@@ -107,6 +109,8 @@ def rejection_error(error: Exception, hint: str = "") -> ConfigError:
     The driver's text is only a note, since the message may reach a web page.
     """
     text = _CANNOT_OPEN_FILE_TEXT if "unable to open database file" in str(error) else _REJECTED_TEXT
+    # This makes a `ConfigError` with a message and a note. It is marked as a denial, which may pass, so that
+    # long-running callers such as a work queue may retry.
     refused = access_denied_error(f"{text}. {hint}" if hint else text, describe_error(error))
     refused.__cause__ = error
     return refused

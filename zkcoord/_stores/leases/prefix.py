@@ -66,11 +66,13 @@ def split_prefix(client: Any) -> tuple[Any, str]:
         prefixes.append(client.prefix)
         client = client.client
     if isinstance(client, str) and _OWN_OPTIONS.search(client):
+        # `clean` removes quotes and a comment around the URL, and normalizes its scheme.
         url = clean(client)
         for name, value in _OWN_OPTIONS.findall(url):
             if name != PREFIX_OPTION:
                 raise ConfigError(f"the URL has the option {name}: write {PREFIX_OPTION}")
             prefixes.append(unquote(value))
+        # Return the URL without the option, and without a separator that is left at its end.
         client = _OWN_OPTIONS.sub("", url).rstrip("?&")
     elif hasattr(client, "drivername") and PREFIX_OPTION in client.query:  # SQLAlchemy's object for a URL
         prefixes += client.normalized_query[PREFIX_OPTION]

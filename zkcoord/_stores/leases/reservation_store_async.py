@@ -3,7 +3,9 @@ The requests of a reservation on Redis and SQL; this implements `AsyncReservatio
 
 A *reservation* is held by names instead of processes. Each name's *place* is a *record*, a small versioned
 value on the store. To add a place, a caller holds the reservation's *queue lock*, an ordinary lock right
-below the reservation's path. Each `deadline` limits the whole call.
+below the reservation's path. A *hold* is one caller's possession of that lock, which lasts for a *lease* that
+it keeps renewing; a *grant* is the object that its acquire has returned. A *token* is a number that grows with
+each new place. A *snapshot* is the result of reading records. Each `deadline` limits the whole call.
 """
 
 from functools import partial
@@ -29,6 +31,8 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
     @property
     def destination(self) -> object:
         """An object that is equal for stores whose requests go through the same connections now."""
+        # A process has one *renewer* for these connections. It renews the held locks, and its `store` sends the
+        # requests.
         return self._server.current_renewer()
 
     async def check_caller(self) -> None:
@@ -40,7 +44,10 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         Return the reservation's records. For the `purpose` "take", raise `QueueConflictError` if the path has
         another use.
         """
+        # `_path` is that of the queue lock, so its parent is the reservation's.
         path = parent(self._path)
+        # `_run_operation` calls the function with a connection, and retries until the deadline. The backend returns
+        # None if the purpose is "take", which acquires a place, and a lock, job or election uses the path.
         snapshot = await self._run_operation(
             partial(self._record_backend.read_reservation, path=path, purpose=purpose), deadline
         )
@@ -64,12 +71,14 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         )
         if snapshot is None:
             return None
+        # The version is new, so only a record that this call has added can have it.
         return snapshot, next(
             (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
         )
 
     async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
         """Create a record, if the server finds that `grant` still holds the queue lock. Else raise `GrantLostError`."""
+        # The empty tuple says that no old records are to be deleted.
         await self.write(grant, {path: data}, (), deadline.remaining())
 
     async def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
@@ -79,7 +88,10 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         Otherwise return 0. The interface allows for the server's time here, but this store's snapshots always
         have that.
         """
+        # As in `check_caller`: raise if the write would wait for the caller's own transaction.
         await self._check_can_record()
+        # The backend returns whether the record is gone. `name` is the queue lock of the record's own
+        # reservation.
         operation = partial(
             self._record_backend.remove,
             name=queue_lock_of(path),
@@ -97,6 +109,8 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
         Return the id of the queue lock's hold whose `add` the server would accept, if it is for the name
         `holder`; else None.
         """
+        # `owner` is the id of the hold; "" if there is none. On SQL, a hold may still write after its lease has
+        # ended. Its `data` has the name for which it was acquired.
         owner, data = await self._run_operation(
             partial(self._record_backend.current_writer, name=self._path), deadline
         )

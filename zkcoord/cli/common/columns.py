@@ -11,8 +11,8 @@ class ColumnKind(Enum):
     TEXT = auto()  # loses its end
     PATH = auto()  # is cut last, keeps its end, and is repeated below the table for users to copy
     WHOLE = auto()  # a number or time, which is never cut
-    PROCESS = auto()  # a `ProcessCell`, which loses its domain and then its middle
-    # Whether the client is alive; never cut. A table without such a column shows `ProcessCell.state` instead.
+    PROCESS = auto()  # a `ProcessCell`, whose host name loses its domain and then its middle
+    # Whether the row's process is alive; never cut. A table without such a column shows `ProcessCell.state` instead.
     LIVENESS = auto()
 
 
@@ -20,8 +20,8 @@ class ColumnPriority(IntEnum):
     """Decides which columns a table keeps if not all fit. Among equal priorities, the left column is preferred."""
 
     WIDE = auto()  # only with ``-o wide``
-    DETAIL = auto()  # only if no process has to be shortened for it
-    USEFUL = auto()  # only if the shortened processes can still be distinguished
+    DETAIL = auto()  # only if no `ProcessCell` has to be shortened for it
+    USEFUL = auto()  # only if the shortened `ProcessCell`s can still be told apart
     IMPORTANT = auto()  # on the same condition, but before any `USEFUL` column
     NEEDED = auto()  # even if paths have to be cut
 
@@ -38,7 +38,7 @@ class ProcessCell(NamedTuple):
 
     name: str  # the host; if that is unknown, another name of the client
     pid: int | None = None
-    other_holders: int = 0  # how many further holders the row stands for
+    other_holders: int = 0  # how many further holders of the same lock the row stands for
     state: str = ""  # such as "frozen"; empty unless something is wrong with the client
     is_host: bool = True  # whether `name` is a host, whose domain may be dropped
 

@@ -16,8 +16,11 @@ session_of = Coordinator.session
 
 def wait_connected(session: ZkSession, deadline: float) -> bool:
     """Wait until the session is connected, or until `deadline`. Return whether it is connected."""
+    # This raises `ConfigError` if the calling thread is one that cannot wait for ZooKeeper's replies.
     session.check_thread()
     mailbox: Mailbox[Mail] = Mailbox()
+    # `until_connected` is a generator that yields whenever it waits for an event of the session. `run` sends it the
+    # events that arrive in the mailbox, and returns its result.
     return run(session, mailbox, session.until_connected(mailbox, deadline))
 
 
@@ -27,8 +30,10 @@ def wait_for_reply(request: IAsyncResult[Any], deadline: float | None) -> Any:
 
     Raise `KazooTimeoutError` at the deadline. None waits forever.
     """
+    # Wait in short steps: Python handles a Ctrl-C that comes just before a wait only when that wait has ended.
     while not request.ready():
         remaining_s = clock.SIGNAL_POLL_S if deadline is None else max(0.0, deadline - clock.now())
         if not request.wait(min(remaining_s, clock.SIGNAL_POLL_S)) and remaining_s <= 0:
             break
+    # Without a reply, this raises `KazooTimeoutError`.
     return request.get(block=False)

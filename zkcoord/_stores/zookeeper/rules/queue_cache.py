@@ -52,6 +52,8 @@ class QueueCache:
         self._non_members: list[str] = []  # the children that are no valid members
         for name in children:
             member = parse(name)  # Digits alone prove nothing: another lock's directory may end in an id.
+            # `parse` returns None for a name that no known lock library makes. A number is negative if ZooKeeper's
+            # counter has overflowed.
             if member and member.sequence >= 0:
                 self._queue.append(name)
             else:
@@ -87,6 +89,7 @@ class QueueCache:
         """Drop a member that the server has deleted."""
         if name in self._members:
             self._members.remove(name)
+            # Two members can have the same number, so the binary search only finds where to begin looking.
             del self._queue[
                 self._queue.index(name, bisect_left(self._queue, sequence_of(name), key=sequence_of))
             ]
@@ -105,6 +108,8 @@ class QueueCache:
         if (stat.deleted, stat.data_zxid) != (self._deleted_count, self.data_zxid):
             return False
         is_first = bool(self._queue) and self._queue[0] in mine
+        # Only on a read/write lock can an unseen member be ahead. That matters if the cache shows one of `mine` as the
+        # first, and then the cache must have all children.
         return self.limit is not None or stat.children == len(self) or not is_first
 
     def children(self, last: str, count: int) -> tuple[str, ...]:
@@ -115,7 +120,7 @@ class QueueCache:
         """
         names = [*self.up_to(last), *self._non_members]
         if self.limit is not None and len(names) < count:
-            # One made-up member stands for all members behind, so that a waiter that is granted still
-            # notifies its successor; see `semaphore_watches.must_notify_successor`.
+            # One made-up member, with the highest number, stands for all members behind. A waiter that gets a permit
+            # notifies the waiter behind it only if its list shows one; see `semaphore_watches.must_notify_successor`.
             names.append(f"permit{self.limit}-{MAX_SEQUENCE}")
         return tuple(names)

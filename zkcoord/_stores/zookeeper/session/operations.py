@@ -42,7 +42,8 @@ class SupportedOperations:
         self.unsupported: set[int] = set()
         # The operations that a server's reply has shown to be supported.
         self._supported: set[int] = set()
-        # For each closed connection, by its number: the first operation on it that has never had a reply.
+        # For each closed connection, by its number: the first operation on it that has never had a reply. A server that
+        # closes the connection at an unknown operation does so at the first one, so later ones are not suspected.
         self._suspect_by_connection: dict[int, int] = {}
 
     def probing_callback(
@@ -61,7 +62,8 @@ class SupportedOperations:
                 self._mark_unsupported(operation)
             elif code != protocol.CONNECTION_LOSS:
                 self._supported.add(operation)
-            # After a lost connection, the offset is 1 if the request may have been sent, else 0.
+            # The connection was lost. `offset` is then 1 if the request may have been sent, else 0. Another request may
+            # have shown meanwhile that the operation is supported.
             elif offset and operation not in self._supported:
                 self._suspect_by_connection.setdefault(connection, operation)
                 if list(self._suspect_by_connection.values()).count(operation) >= MAX_CLOSED_CONNECTIONS:
