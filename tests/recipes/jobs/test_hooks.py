@@ -150,7 +150,14 @@ def test_wrong_option_is_refused_at_once(wrong):
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"grant": True}, {"grant": "other"}, {"slot_arg": "a b"}, {"grant": "one", "slot_arg": "one"}]
+    "wrong",
+    [
+        {"grant": True},
+        {"grant": "other"},
+        {"attempt": "other"},
+        {"slot_arg": "a b"},
+        {"grant": "one", "slot_arg": "one"},
+    ],
 )
 def test_argument_that_the_function_cannot_take_is_refused_at_once(wrong):
     with pytest.raises(ConfigError, match=next(iter(wrong))):
