@@ -6,7 +6,11 @@ their results as new events. The last command has the *outcome*.
 
 A lock's *directory* is the znode at its path. Each holder or waiter creates a *member*: a child of the directory, whose
 name ends in a sequence number. The members form the lock's *queue*, and the lock is *granted* to a member that has no
-conflicting member ahead of it. A semaphore's *limit* is its number of permits, and is recorded in its directory.
+conflicting member ahead of it. A semaphore's *limit* is its number of permits, and is recorded in its directory. A
+member of a semaphore is granted once its permits and those of the members ahead fit into the limit.
+
+An *owner* is the thread, task or name for which a lock is acquired. An acquire begins a new *attempt*, with new
+members, if it has to start over, as after the end of its session.
 
 These fields mean the same in all messages:
 
@@ -112,7 +116,7 @@ class ChildrenListed(Message):
         children: the names; None if the directory does not exist.
         limit: a semaphore's recorded limit; None if the directory has no data, 0 if it has other data.
         is_watched: whether this very read has set a watch on the children.
-        count: the number of all children, if `children` leaves out those behind the acquire's member.
+        count: the number of all children, if `children` leaves out those behind the acquire's member; otherwise 0.
     """
 
     prefix: str
@@ -257,7 +261,8 @@ class Create(Message):
     """
     Create a member in each queue, all at once. Report `Created` or `ParentMissing`.
 
-    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead.
+    A member's name is `prefix` and a number from the server. If `number` is given, it is used instead: a read
+    lock that is acquired under the same owner's write lock takes the number of the write lock's member.
     `other_prefixes` are the prefixes for the queues after the first.
     """
 
@@ -288,7 +293,7 @@ class ListAgain(Message):
     Read a semaphore's children again. Report `ChildrenListed`.
 
     With `is_watched`, also report `ChildrenChanged` at their next change. That watch is never removed: it
-    fires when the acquire's own member is deleted.
+    fires at the latest when the acquire's own member is deleted.
     """
 
     prefix: str
@@ -300,7 +305,8 @@ class TrackStalledWaiter(Message):
     """
     Report `PermitsAvailable` soon after this member of a semaphore fits into the limit.
 
-    A waiter ahead that is paused would not wake it. This command replaces an earlier one of its kind.
+    The waiter ahead normally wakes this member, but cannot while its process is paused. This command replaces an
+    earlier one of its kind.
     """
 
     name: str
@@ -316,7 +322,11 @@ class NotifySuccessor(Message):
 
 @dataclass(eq=False, repr=False)
 class TriggerWatches(Message):
-    """Fire the watches on a directory's children, and leave the children as they are. Nothing to report."""
+    """
+    Fire the watches on a directory's children, and leave the children as they are. Nothing to report.
+
+    This tells a holder that only keeps its lock for reuse (``linger=``) that another client wants the lock.
+    """
 
     queue_index: int
 
@@ -424,7 +434,7 @@ class Acquired(Message):
 
     Attributes:
         nodes: the acquire's members, in the order of the queues.
-        first_position: how many members were ahead at first.
+        first_position: how many blocking members were ahead at first.
         token: the fencing token, if it is not that of the new member: a read lock that is acquired under the
             same owner's write lock has the write lock's token.
     """

@@ -1,8 +1,9 @@
 """
 The list of functions that reset zkcoord's state in a forked child, and the ways to run them.
 
-Python normally runs them, in the order of `os.register_at_fork`. Under gevent, they may have to run earlier,
-before another library's hook waits and so lets the parent's greenlets run.
+Python normally runs them through one hook of `os.register_at_fork`, after the hooks that other libraries have
+registered earlier. Under gevent, they may have to run sooner, before such a hook waits and so lets the parent's
+greenlets run.
 """
 
 import os
@@ -40,7 +41,9 @@ def _after_fork_unless_run_early() -> None:
     """Run all hooks, unless `after_fork_early` has run them in this child. Python calls this after each fork."""
     global _ran_early_in_pid
     early_in, _ran_early_in_pid = _ran_early_in_pid, 0
-    if early_in != os.getpid():  # not `_ran_in_pid`: in a new namespace, a child can have its parent's pid
+    # Do not compare with `_ran_in_pid`: in a new PID namespace, a child can have its parent's pid, and would then skip
+    # the hooks.
+    if early_in != os.getpid():
         after_fork()
 
 

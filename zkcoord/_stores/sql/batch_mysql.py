@@ -7,8 +7,8 @@ batch holds no more row or gap locks at a time than a single statement. The firs
 the remaining statements are sent again.
 
 MySQL cannot wait for a row for less than a second, and a user's transaction may lock a lock's row for longer
-(a *fence*). So a probe that does not wait precedes each change of a lock's row. If the probe fails, that
-operation is repeated outside the batch, and the others continue.
+(a *fence*). So a probe that does not wait precedes each update or delete of a lock's row. If the probe fails,
+that operation is repeated outside the batch, and the others continue.
 
 This needs mysqlclient, or PyMySQL with ``MULTI_STATEMENTS``. With aiomysql, or behind a proxy such as
 ProxySQL, a process sends three requests at a time instead, as it does with Redlock.
@@ -49,6 +49,8 @@ def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]
             _send(session, remaining, answers)
         except Exception as error:
             if is_locked(error):
+                # The first statement without an answer was blocked. After a wait for the table, all the others count as
+                # blocked, too.
                 blocked_count = 1 if clock.now() < began + _TABLE_WAIT_S else len(statements) - len(answers)
                 answers += [RunAloneError() for _ in range(blocked_count)]
             elif classify(error) is ErrorKind.OUTAGE:
@@ -60,9 +62,12 @@ def send_batch(session: SqlSession, statements: list[Statement]) -> list[Answer]
 
 def _send(session: SqlSession, statements: list[Statement], answers: list[Answer]) -> None:
     """Send one message, and append the results to `answers`. Raises the error of the first statement that fails."""
+    # Each statement begins with the session's `tag`, an SQL comment. `prefixed` adds the configured prefix to the
+    # table's name.
     probe = session.tag + prefixed(_PROBE, prefix_of(session))
     parts: list[Statement] = []
     for text, values in statements:
+        # Skip the tag, and look for a statement that updates or deletes the row of one lock.
         needs_probe = text.startswith(("UPDATE", "DELETE"), len(session.tag)) and " name = %(name)s" in text
         parts.append((f"{probe};{text}" if needs_probe else text, values))
     with closing(session.raw.cursor()) as cursor:
@@ -70,5 +75,6 @@ def _send(session: SqlSession, statements: list[Statement], answers: list[Answer
         for number, (text, _) in enumerate(parts):
             if number:
                 next_result_set(cursor)
+            # This reads one result for each statement in `text`, so also the probe's, and combines them.
             answers.append(read_all_results(cursor, text))
             session.on_reply()  # restarts the timeout, since on a slow disk the commits add up

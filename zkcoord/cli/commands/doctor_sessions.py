@@ -7,7 +7,10 @@ record. The library limits its own sessions in `session.budget`.
 
 The servers' command ``dump`` gives the exact sizes. The sample configurations do not allow it, and it shows the paths
 of all ephemeral znodes to any client. Without it, the size is estimated from the znodes under ROOT, and leaves out the
-claims of work queues.
+claims of work queues: the ephemeral znodes by which workers hold their items. ROOT is the path that the user has given.
+
+A `Finding` has a level, the name of its check, a text, and optionally what it is about. The levels "note", "warning"
+and "fault" are ever more serious.
 """
 
 import re
@@ -70,11 +73,14 @@ class SessionSizeEstimator:
         Count the paths in a batch of the walk, which has the names of the children by path, and extend the sample.
         """
         for directory, names in batch.items():
+            # `may_have_items` says whether a znode with these children may be a work queue with items.
             self._is_partial = self._is_partial or may_have_items(names)
             for name in names:
                 path = join(directory, name)
                 previous_total = self._total_bytes
                 self._total_bytes += size_of([full_path(self._admin.client, path)])
+                # Sample the path if it takes the total past a multiple of `_BYTES_PER_SAMPLE`. It then stands for that
+                # many bytes for each multiple that it has passed.
                 if (
                     steps_crossed := self._total_bytes // _BYTES_PER_SAMPLE
                     - previous_total // _BYTES_PER_SAMPLE

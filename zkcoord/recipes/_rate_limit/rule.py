@@ -4,7 +4,10 @@ The rule of a rate limit: when a call may start. No I/O. Times are milliseconds 
 A *window* is one limit: a total weight, its *count*, within any period of the length `per`. A call's *needs* are its
 weight in each of its windows. The stored *record* has the recent starts of all processes. To *book* a start is to add
 it to the record. A *turn* is one process's read of the record, its plan, and its write. The *even pace* is the time
-between starts that would spread a window's count evenly.
+between starts that would spread a window's count evenly. During a *pause*, nothing starts.
+
+A window's count is `WindowRule.allowed`. Some times count from 1970 instead of the read, by the server's clock:
+those of claims, `Snapshot.now_ms`, and the time since which a process waits.
 
 **Room.** A start needs room in each of its windows. All starts count that are not yet `per` old at its time, also those
 that are booked for later. Each booking is a compare-and-set of the one record. So of the starts in any window, the one
@@ -65,6 +68,7 @@ class _Starts:
     """The starts of one window in the order of time, with the running sum of their weights."""
 
     def __init__(self) -> None:
+        # Both lists begin with an entry for "no start", which `room_ms` finds if no weight has to leave the window.
         self._times = [-inf]
         self._sums = [0]
 
@@ -83,6 +87,8 @@ class _Starts:
 
         For more than the window's count, return the earliest time at which its last part could start.
         """
+        # Split the weight into a first part, `remainder + 1`, which must fit beside the earlier starts, and
+        # `whole_windows` full counts, each of which takes one more period.
         whole_windows, remainder = divmod(weight - 1, window.allowed)
         # The weight that must leave the window first. The oldest starts leave first.
         excess = self._sums[-1] + remainder + 1 - window.allowed
@@ -118,7 +124,7 @@ class Plan:
         self._stored_claim = next((claim for claim in snapshot.claims if claim.owner == owner), None)
         self._other_claims = [claim for claim in snapshot.claims if claim.owner != owner]
         self._claims_ahead = [claim for claim in self._other_claims if _rank(claim) < (self._since_ms, owner)]
-        # When the pause ends; 0 without a pause.
+        # When the pause ends; 0 without a pause. `remaining` is in seconds, and None for a pause without an end.
         self._pause_ms = (snapshot.pause.remaining or inf) * 1000 if snapshot.pause else 0.0
 
         self._starts: defaultdict[str, _Starts] = defaultdict(_Starts)
@@ -147,16 +153,20 @@ class Plan:
         start_ms = max(self._room_ms(fullest), self._pause_ms, self._last_booked_ms)
         if start_ms > latest_ms:
             return None
+        # A start that has to wait anyway keeps its distance from the last one, but not beyond `latest_ms` or the time
+        # up to which starts are booked.
         if start_ms > 0:
             start_ms = max(start_ms, min(self._spaced_start_ms(fullest), latest_ms, _AHEAD_MS))
         self.longest_wait_ms = max(self.longest_wait_ms, start_ms)
 
-        # A window that is shorter than a booking may have room soon although the claims ahead need all of it.
+        # The call must also fit beside the weight that waits ahead of it. `start_ms` does not show that: a window
+        # shorter than `_AHEAD_MS` may have room soon although the claims ahead need all of it.
         fits = all(self._weights_ahead[window] + weight <= window.allowed for window, weight in needs)
         # A call that cannot wait for another turn gets what is free.
         is_in_turn = latest_ms < _AHEAD_MS or self._is_within_share(needs)
         if start_ms <= _AHEAD_MS and fits and is_in_turn:
             return self._add_start(needs, start_ms)
+        # With 0, the call has no time left to wait, and so keeps no position.
         if latest_ms > 0:
             self.queued_windows.add(windows)
             self._queue_call(needs, fullest, start_ms)
@@ -226,6 +236,7 @@ class Plan:
         """Add a start to the plan, and return its time, rounded up."""
         if not self._new_rows:  # the process goes behind all other claims
             self._since_ms = self._snapshot.now_ms
+            # So the weight of the claims that were behind it must now stay free, too.
             self._weights_ahead += _claimed_weights(self._other_claims) - _claimed_weights(self._claims_ahead)
             self._claims_ahead = self._other_claims
         for window, weight in needs:
@@ -248,6 +259,7 @@ class Plan:
             if need is fullest or start_ms < need.window.per_ms + CLAIM_MS:
                 self._own_needs.append(need)
                 self._weights_ahead[need.window] += need.weight
+        # Read again shortly before the call has room, but only after half of the wait, and never at once.
         lead_ms = min(_LEAD_MS - _STAGGER_MS * len(self._claims_ahead), start_ms / 2)
         self.next_read_ms = min(self.next_read_ms, max(start_ms - lead_ms, _STAGGER_MS))
 
@@ -268,6 +280,7 @@ class Plan:
         stored = self._stored_claim
         if claim is None or stored is None:
             return claim is stored
+        # The margin is `CLAIM_MS - MAX_READ_GAP_MS`: what a new claim has left after the longest gap between reads.
         needed_until_ms = self._snapshot.now_ms + self.next_read_ms + CLAIM_MS - MAX_READ_GAP_MS
         is_same = (stored.since_ms, stored.needs) == (claim.since_ms, claim.needs)
         return is_same and stored.expires_ms >= needed_until_ms
