@@ -13,6 +13,7 @@ from zkcoord.errors import QueueConflictError
 PLAIN = "a plain lock"
 READ_WRITE = "a read/write lock"
 SEMAPHORE = "a semaphore"
+#: A reservation is a lock that belongs to a name instead of a process.
 RESERVATION = "a reservation"
 _KAZOO = "a lock of the dialect kazoo"
 _LATCH = "a lock of the dialect curator-latch"
@@ -42,6 +43,7 @@ _ALTERNATIVES = {
 def lock_kind_of(name: str) -> str | None:
     """Return the kind of lock that a znode is a member of; None if it is unknown, or its number has overflowed."""
     member = parse(name)
+    # `parse` returns None for a name of no known library. ZooKeeper's sequence numbers turn negative at an overflow.
     return _KINDS[member.marker] if member and member.sequence >= 0 else None
 
 
@@ -53,6 +55,8 @@ def wrong_kind_error(
 
     `children` are the names of the conflicting znodes, and `holder` is a process that holds the lock, if known.
     """
+    # The constructor adds a note that lists the children, which is replaced here. Without any, the kind stands for
+    # them.
     error = QueueConflictError(path, tuple(children) or (kind,))
     error.__notes__ = [
         f"{path} is {kind}" + (f", held by {holder}" if holder else ""),
@@ -71,6 +75,7 @@ def foreign_children_error(path: str, children: tuple[str, ...]) -> QueueConflic
     unknown = tuple(name for name in children if not lock_kind_of(name))
     if len(kinds) == 1 and not unknown:
         return wrong_kind_error(path, kinds[0], children)
+    # The constructor's note lists only the unknown znodes, but the attribute `children` must have all of them.
     error = QueueConflictError(path, unknown)
     error.children = children
     if kinds:

@@ -9,8 +9,8 @@ No process leads, and no job waits for another. If no process was up at a schedu
 caught up. Neither a failing job nor an outage of the store stops the scheduler. After an edit of ``slot=``, the job
 follows the processes that remain.
 
-**Cost.** One sleeping thread or task for all jobs, and one more for each job that is running. No requests between runs,
-except for heartbeats after a change of the schedule.
+**Cost.** One sleeping thread for all plain functions, one sleeping task in an `AsyncScheduler`, and one more thread or
+task for each job that is running. No requests between runs, except for heartbeats after a change of the schedule.
 
 **Not done.** Jobs cannot be added while it runs, take no stored arguments, and do not depend on each other.
 """
@@ -76,6 +76,7 @@ class _ScheduledFunction:
                 f"{name} has no schedule: give functions with @once(path, slot='30 1 * * *'), each as its own"
                 " argument and without calling it"
             )
+        # ``slot=`` is either a schedule, or the fixed name of one slot, which has no times.
         timetable = (
             None if isinstance(once_function.schedule, SlotName) else timetable_of(once_function.schedule)
         )
@@ -85,6 +86,8 @@ class _ScheduledFunction:
                 " '30 1 * * *' or 5m"
             )
         try:
+            # `supplied` names the keyword arguments that `once` itself passes, such as the number of the attempt.
+            # Placeholders stand for them in this check of the signature.
             supplied = dict.fromkeys(once_function.options.supplied)
             signature_of(once_function.function).bind(*arguments, **{**supplied, **keywords})
         except TypeError as error:
@@ -102,8 +105,10 @@ class _ScheduledFunction:
         self, level: int, event: str, text: str, error: BaseException | None, fields: dict[str, object]
     ) -> None:
         """Log an event of this job, with the traceback of `error` if there is one. A ``sys.exit(0)`` is not logged."""
+        # The exit code is 0 only for a `SystemExit` that means success.
         if error is None or outcome_of_error(error).exit_code:
-            # Logging may use the database: Django's mail to the admins evaluates the querysets of a traceback.
+            # `user_call` closes the connections of Django that the block opens, and logging may use the database:
+            # Django's mail to the admins evaluates the querysets of a traceback.
             with user_call(has_caller=False):
                 extra = as_event(event, path=self.path, **fields)
                 log.log(level, "%s: %s", self.path, text, exc_info=error, extra=extra)
@@ -150,16 +155,17 @@ class _PlainTimerJob(TimerJob):
     def __init__(self, function: _ScheduledFunction, catch_up_s: float | None) -> None:
         super().__init__(function.make_job(), function.once_function.schedule, function.timetable, catch_up_s)
         self._function = function
-        # A plain function cannot be cancelled, so the timer treats it as hung if it still runs when
-        # ``max_hold`` and the retry delay have passed.
+        # ``max_hold`` is the longest time for which a run may hold the job's lock. A plain function cannot be
+        # cancelled, so the timer treats it as hung if it still runs when ``max_hold`` and the retry delay have passed.
         self.unstoppable_after_s = function.once_function.options.max_hold or math.inf
 
     def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         """
         Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
         """
-        # `user_call` marks the user's code. It surrounds the whole call: decorators above `once` may use the database,
-        # too.
+        # `user_call` closes Django's broken connections before the user's code, and new ones after it. It surrounds the
+        # whole call: decorators above `once` may use the database, too. `has_caller=False` says that no caller could
+        # commit a transaction afterwards. `with_planned_slot` makes `once` run `slot`, which may lie in the past.
         with user_call(has_caller=False), self._function.once_function.with_planned_slot(slot, admit):
             self._function.call()
 
@@ -181,6 +187,7 @@ class _CoroutineTimerJob(AsyncTimerJob):
         """
         Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
         """
+        # As in `_PlainTimerJob.run_slot`, the outer block manages Django's connections, and the inner one sets `slot`.
         async with user_call_async(has_caller=False):
             with self._function.once_function.with_planned_slot(slot, admit):
                 await self._function.call()
@@ -272,8 +279,11 @@ class Scheduler:
         timeout_s = optional_seconds("timeout", timeout)
         timer = self._timer
         self._stopped.set()
+        # Under gevent, a wait might never end in the hub, or in a signal handler that has interrupted one of zkcoord's
+        # greenlets. If `run` or a ``with`` will wait for this timer anyway, a handler waits only in the main greenlet.
         if signals.must_not_wait(is_awaited=timer is self._awaited):
             timeout_s = 0.0
+        # `timer.stop` begins no more runs, waits for the running ones, and returns whether they have all ended.
         if timer is None or self._pid != os.getpid() or timer.stop(timeout_s):
             return True
         if timeout is not None:
@@ -350,6 +360,8 @@ class AsyncScheduler:
             if timer is not None:
                 timer.request_stop()
 
+    # The decorator makes `stop` a plain function, which calls `_begin_stop` with the same arguments at once, even if
+    # nobody awaits its result.
     @tasks.signal_safe_stop(_begin_stop, at_once=True)
     async def stop(self, timeout: float | timedelta | None = None) -> bool:
         """
@@ -375,6 +387,8 @@ class AsyncScheduler:
             raise
         if not has_ended:
             task_timer.cancel()
+            # `stop` returns whether all work has ended. If a timer `is_overdue`, a later wait without a timeout logs a
+            # warning.
             task_timer.is_overdue = not await task_timer.stop(_RECORD_TIMEOUT_S)
         if thread_timer is None or await run_in_thread(lambda: thread_timer.stop(deadline.remaining())):
             return has_ended

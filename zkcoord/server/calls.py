@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 
+#: The most wake-up bytes that one `run` reads. Any others keep the socket readable for the next one.
 RECEIVE_BYTES = 4096
 
 

@@ -33,6 +33,7 @@ class ServerConnection:
     Attributes:
         number: the id that the engine's caller has given to the connection. The watch tables use it too.
         address: the client's address, without the port.
+        opened_ms: when the connection was opened.
         port: the client's port.
         session_id: 0 until the client has a session.
         timeout_ms: the negotiated session timeout.
@@ -42,6 +43,7 @@ class ServerConnection:
         last_op: the latest request's operation. Only monitoring commands, such as ``cons``, show it.
         last_xid: the client's number for that request, also for monitoring.
         last_zxid: the transaction number in the latest reply, also for monitoring.
+        last_reply_ms: when the server handled the latest request.
     """
 
     number: int
@@ -86,6 +88,7 @@ def password_of(session_id: int) -> bytes:
     password = bytearray()
     while len(password) < PASSWORD_BYTES:
         seed = (seed * _RANDOM_MULTIPLIER + _RANDOM_INCREMENT) & mask
+        # As in Java's ``nextBytes``, each step yields the upper 32 bits of the state, the lowest byte first.
         password += (seed >> 16).to_bytes(4, "little")
     return bytes(password)
 
@@ -136,6 +139,7 @@ class SessionTracker:
         if session is None:
             return False
         session.timeout_ms = timeout_ms
+        # Round up to the end of the tick in which the timeout ends.
         due_ms = ((now_ms + timeout_ms) // self._tick_ms + 1) * self._tick_ms
         if due_ms != session.due_ms:
             self._unschedule_expiry(session)

@@ -91,7 +91,8 @@ class BarrierState:
         The round begins if that makes it full. While a round runs, nobody is added, but the round is ended if all its
         members have died.
         """
-        if self.inside and not alive & {*self.members}:  # all have died, so none would end this round
+        # All members of the running round have died, so none of them would end it.
+        if self.inside and not alive & {*self.members}:
             return self.after_round_end(tuple(member for member in self.members if member not in self.left))
         members = tuple(member for member in self.members if member in alive or member == me)
         if me not in members:
@@ -120,6 +121,7 @@ class BarrierState:
     def after_break(self, me: str) -> BarrierState:
         """Return the state that breaks the round, because this member has waited too long for the others to leave."""
         left = {*self.left, me}
+        # An empty `missing` would mean success. So if all others have asked to leave, this member is named.
         return self.after_round_end(tuple(member for member in self.members if member not in left) or (me,))
 
     # --- with tickets
@@ -138,12 +140,14 @@ class BarrierState:
         needed = self.count - len(members)
         if len(others) < needed:
             return None
-        # Each round draws anew, so that the same surplus members are not always left out.
+        # Each round draws anew, so that the same surplus members are not always left out. The seed is the round's
+        # number.
         drawn = Random(self.round).sample(sorted(others), needed)
         return replace(self, members=(*members, *drawn), inside=True)
 
     def after_leave_by_node(self, me: str, alive: Set[str], tickets: Set[str]) -> BarrierState | None:
         """Return the state that ends the round, if all want to leave or one has died inside; otherwise None."""
+        # This member counts as a leaver already, so `after_leave` either ends the round or returns None.
         return self.with_leavers(tickets | {me}).after_leave(me, alive)
 
     def after_break_by_node(self, me: str, tickets: Set[str]) -> BarrierState:

@@ -4,6 +4,15 @@ The two subclasses of `SqlAlchemyTransaction`: for a session, and for a Core con
 Each tracks one outermost transaction of SQLAlchemy, its *root*, whose session or connection is the *owner*. If the
 transaction has written under a lock, it keeps that lock until it ends. The classes differ in what counts as a change,
 and in how they intercept the commit and the end. SQLAlchemy is never imported here.
+
+A *grant* is one acquired lock, and an `AcquireId` identifies the acquire that some code runs under. From the base class
+come:
+
+- `kept_locks`, and `lost_grants`, which were lost already when they should have been kept.
+- `check`, which raises `GrantLostError` if any of these locks is lost.
+- `_commit`, which raises if the transaction must not commit, and calls `_check_and_commit` if there are such locks.
+- `_close`, which calls a function that ends the root, and then releases the kept locks.
+- `_limit_waits`, which limits how long the commit waits for rows that others have locked.
 """
 
 from collections.abc import Callable
@@ -23,11 +32,14 @@ from zkcoord.errors import ConfigError
 class SessionKeepingTransaction(SqlAlchemyTransaction):
     """The transaction of a session. It is tracked from its first use under a lock."""
 
+    # The base class finds the owner in the root's attribute of this name.
     owner_kind = "session"
+    # Since it is tracked before its first write, it can be checked for reads from an outdated snapshot.
     sees_reads = True
 
     def __init__(self, root: Any) -> None:
         super().__init__(root)
+        # Wrap the methods of this one root. Each wrapper gets the original method as its first argument.
         root.commit = partial(self._commit, root.commit)
         root.prepare = partial(self._commit, root.prepare)
         root.close = partial(self._close, root.close)
@@ -38,8 +50,11 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
 
         Only the writes under the lock of `acquire_id` count; with None, those under any lock.
         """
+        # The base class knows of the writes that were sent. The owner is None once it has left this transaction.
         if super().is_changed(acquire_id) or (session := self.owner) is None:
             return super().is_changed(acquire_id)
+        # A session is inactive after a failed flush. ``_is_clean`` is false if it has new, deleted or touched objects.
+        # `would_flush` also compares values, since an object may only have got those that it had.
         return not session.is_active or (not session._is_clean() and would_flush(session))
 
     def refuse_unflushed(self, grant: TransactionGrant, session: Any) -> ConfigError | None:
@@ -48,6 +63,7 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
 
         They are treated like a write that was sent, so the commit will fail. Return the error; None if all is well.
         """
+        # Each check watches one connection for reads, under this lock, from a snapshot that may be older than the lock.
         for stale_check in self._stale_read_checks():
             if stale_check.has_stale_read_under(grant) and not session._is_clean() and would_flush(session):
                 return stale_check.refuse(grant)
@@ -57,6 +73,7 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
         """
         Return whether the session's own commit would store something: a write that was sent, or unflushed changes.
         """
+        # `will_commit` is false if the session has joined a connection's transaction, and that connection commits.
         if (not has_written and owner._is_clean()) or not will_commit(owner):
             return False
         return bool(has_written or self.kept_locks or self.lost_grants or would_flush(owner))
@@ -70,6 +87,7 @@ class SessionKeepingTransaction(SqlAlchemyTransaction):
     def _check_commit(self, session: Any) -> None:
         """As the last ``before_commit`` listener: flush, and raise `GrantLostError` if a kept lock is lost."""
         if not self.is_finished:  # else a listener has begun the next transaction
+            # `check_commit` flushes first, and only then gets the grants: a listener of the flush may release a lock.
             check_commit(session, self.grants, self.check_grant, after_flush=self._limit_waits)
 
     def _close(self, close: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
@@ -96,8 +114,10 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
     def __init__(self, root: Any) -> None:
         super().__init__(root)
         try:
+            # From now on, the root's own methods call `_on_end`.
             root.__class__ = _subclass_with_end_hooks(root.__class__)
         except TypeError:
+            # This release of SQLAlchemy does not allow that. A transaction that counts as finished keeps no locks.
             self.is_finished = True
             warn_missing("sqlalchemy", "RootTransaction.__class__", "keep a lock until a connection's commit")
 
@@ -119,6 +139,7 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
         Call that method of `root_class`. Check the kept locks before a commit, and release them if the transaction
         ends.
         """
+        # The base class has stored the object that tracks the transaction in the connection.
         self = vars(root.connection)[TRANSACTION_ATTRIBUTE]
         end = partial(getattr(root_class, name), root)
         if root.connection.get_transaction() is not root:
@@ -134,6 +155,7 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
                 self._is_prepared = name == "prepare"
             finally:
                 if not root.is_active:
+                    # The root has ended already, so `_close` needs no function that ends it.
                     self._close(lambda: None)
 
 

@@ -16,7 +16,8 @@ import asyncio
 import logging
 from contextlib import suppress
 
-# The background thread makes grants, and must not be the first to use these lazy names.
+# `grant_async` imports the last two names lazily. Naming them here loads them now: the background thread makes grants,
+# which use them, and that thread must not import anything.
 from zkcoord._lock.grant_async import AsyncGrant, django_keeping, sqlalchemy_keeping  # type: ignore[attr-defined]  # noqa: F401
 from zkcoord._lock.observer import unreported_path
 from zkcoord._lock.records import RecordFormat
@@ -76,7 +77,7 @@ class LeaseGroupMember(PersistentEntry):
         `done` gets the first result: True after a join; after leaving, whether it had been a member; or an
         error. The attempts continue after an error, and end when the client is closed or the process exits.
         """
-        # The readers are no locks of the user's, so observers do not report them.
+        # The readers are no locks of the user's, so leave them out of traces and metrics.
         unreported_path.set(self.path)
         retries = RetryPolicy(log, "group", self.path)
         was_member = self._has_joined
@@ -84,6 +85,7 @@ class LeaseGroupMember(PersistentEntry):
             try:
                 if data is None:
                     await self._leave()
+                    # `ended` tells the base class, and through it the callers, why the entry is no longer kept.
                     self.ended = "deleted"
                     return set_result_once(done, was_member)
                 reader = await self._join_or_update(data.decode("utf-8", "surrogatepass"))
@@ -93,12 +95,14 @@ class LeaseGroupMember(PersistentEntry):
                 if reader.loss_reason == "closed":
                     break
             except Exception as error:  # also unexpected ones, which would otherwise end this task silently
+                # Under gevent, the error may come from a signal handler, and then belongs to the main greenlet.
                 signals.forward_to_main_greenlet(error)
                 self._report_error(error, done, retries)
                 retries.lengthen_pause()
                 await asyncio.sleep(min(retries.pause_s, POLL_INTERVAL_S))
         await self._set_reader(None)
         self.ended = "closed"
+        # If the caller still waits, a join or a change fails with this error, and leaving returns False.
         return set_result_once(done, data is not None and AcquireCancelledError(self.path, "closed"))
 
     def _report_error(self, error: Exception, done: asyncio.Future[bool], retries: RetryPolicy) -> None:
@@ -110,7 +114,9 @@ class LeaseGroupMember(PersistentEntry):
         """
         if isinstance(error, AcquireTimeoutError):  # a reader waits only for the server, or for a writer
             error = self._timeout_error()
+        # If the caller's timeout expires before there is a result, the caller raises this error.
         self._refused = error
+        # This is an outage. An error that is a `ConfigError` as well is a refused login.
         if isinstance(error, ConnectionLostError) and not isinstance(error, ConfigError):
             return
         if done.done():
@@ -125,12 +131,15 @@ class LeaseGroupMember(PersistentEntry):
         Raises `AlreadyHeldError` if another member has the id.
         """
         await self._wait_for_change()
+        # `remaining` is 0 once the reader's lease is lost.
         if self._reader and self._has_joined and self._reader.remaining():
             await self._set_reader(text, self._token)
+            # `_set_reader` has cleared this if the old reader was gone. The member then joins anew.
             if self._has_joined:
                 return self._reader
         await self._set_reader(None)
         members = (await self._read_group()).members
+        # Only the first member checks that no other recipe uses the path. The group's own lock is no conflict.
         if not members:
             store = AsyncLeaseStore(self._server, self.path, DEFAULT_LEASE_S)
             await store.check_no_other_recipe(
@@ -154,6 +163,7 @@ class LeaseGroupMember(PersistentEntry):
         while reader.remaining():
             snapshot = await self._read_group()
             oldest = snapshot.members.get(self._id)
+            # `first_unnamed_token` is the smallest token of a reader that has not written its id yet, or infinity.
             if oldest and oldest.token <= reader.token < snapshot.first_unnamed_token:
                 return oldest.token == reader.token
             await asyncio.sleep(_PENDING_WRITE_POLL_S)
@@ -215,6 +225,7 @@ class LeaseGroupMember(PersistentEntry):
                 )
                 self._reader = await lock.acquire(timeout=DEFAULT_TIMEOUT_S)
                 self._token = token or self._reader.token
+            # `release` returns False if the reader was lost before.
             if old_reader is not None and not await old_reader.release():
                 # The old reader's lease has expired or was broken, so another member may have got the id in between.
                 self._has_joined = False

@@ -25,6 +25,7 @@ class _Logger(logging.Logger):
 
     def isEnabledFor(self, level: int) -> bool:
         if level >= logging.WARNING:
+            # This does nothing unless gevent is in use, and the exception that is being handled is a signal handler's.
             signals.forward_to_main_greenlet(sys.exception())
         return super().isEnabledFor(level)
 
@@ -67,11 +68,13 @@ class KazooLog:
         if record.levelno >= logging.WARNING:
             self.last_warning = record.getMessage()
             errors = [argument for argument in record.args or () if isinstance(argument, BaseException)]
+            # The description is empty if the error has nothing to do with TLS.
             self.tls_problem = describe_tls_error(errors[0]) if errors and self._is_encrypted else ""
             # Reconnecting is normal, so this is no warning; zkcoord logs lost locks itself.
             record.levelno = logging.INFO
             record.levelname = "INFO"
         if self._shared_logger.isEnabledFor(record.levelno):
+            # Add the attributes in which zkcoord's own records have the name of their event and its fields.
             vars(record).update(as_event("kazoo.message"))
             self._write(partial(self.logger.callHandlers, record))
         return False

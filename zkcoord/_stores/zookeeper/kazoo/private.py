@@ -45,12 +45,14 @@ def replace_call(client: KazooClient, wake_later: Callable[[], object]) -> None:
     Args:
         wake_later: called for each request that was queued without a wake-up. It must make another thread call `wake`.
     """
+    # Only kazoo's own method is defined in that module. A replacement is not, whoever has made it.
     if getattr(client._call, "__globals__", {}).get("__name__") == "kazoo.client":
         vars(client)["_call"] = partial(_enqueue, client, wake_later)
 
 
 def restore_call(client: KazooClient) -> None:
     """Undo `replace_call`, and wake kazoo's thread for all requests that wait. Never blocks."""
+    # `replace_call` has stored a partial of `_enqueue` in the instance. Without it, the class's method applies again.
     if getattr(client._call, "func", None) is _enqueue:
         del vars(client)["_call"]
     if (count := len(client._queue)) and not wake(client, count):
@@ -120,7 +122,8 @@ def wake(client: KazooClient, count: int = 1) -> bool:
     """
     wake_socket = client._connection._write_sock
     if wake_socket is None:
-        return True  # closed meanwhile: the state listener ends the requests
+        # The client was closed meanwhile. zkcoord's listener for the client's state then ends the requests.
+        return True
     # gevent's socket waits despite the flags, unless it gets a timeout, and raises if two greenlets wait.
     options = (
         (NONBLOCKING_SEND_FLAGS, 0.0)
@@ -128,7 +131,7 @@ def wake(client: KazooClient, count: int = 1) -> bool:
         else (NONBLOCKING_SEND_FLAGS,)
     )
     try:
-        # The result is None if `session.owned` has replaced the socket.
+        # zkcoord's module `session.owned` may have replaced the socket by an object whose ``send`` returns None.
         return wake_socket.send(b"\0" * count, *options) in (count, None)
     except BlockingIOError:
         return False
@@ -163,7 +166,7 @@ def will_not_reconnect(client: KazooClient) -> bool:
 
 def is_inherited(client: KazooClient) -> bool:
     """Whether this is a forked child, and the client was connected in its parent, where alone its thread runs."""
-    # The thread is None if the client has connected before `start` has stored the thread.
+    # This is the connection thread. It is None if the client has connected before kazoo's ``start`` has stored it.
     routine = client._connection._connection_routine
     return is_live(client) and routine is not None and not process.runs_in_this_process(routine)
 

@@ -58,8 +58,9 @@ class ServerOrder:
         """
         Count an attempt to connect, and return whether it should get a shorter timeout.
 
-        A client that has never connected hurries past as many addresses as can be dead in an ensemble that has a
-        quorum. If the next address is slow too, the network is slow.
+        A client that has never connected hurries past the first half of the addresses, rounded down: no more than that
+        can be dead in an ensemble that has a quorum. If the next address is slow too, the network is slow, so later
+        attempts get the full timeout.
         """
         self._attempts += 1
         return self.latest is None and self._attempts <= self._max_hurried_attempts
@@ -71,7 +72,8 @@ class ServerOrder:
         The server of the latest connection comes last, since it may have stopped answering. The others keep their
         order.
         """
-        # The IPv4 and the IPv6 address of a name, such as localhost, are one server.
+        # The IPv4 and the IPv6 address of a name, such as localhost, are one server. So the two kinds of address are
+        # counted separately, and the count is the larger one, or the number of names if that is larger still.
         servers = {(ip, port) for _, ip, port in addresses}
         ipv6_count = sum(":" in ip for ip, _ in servers)
         names = {(host, port) for host, _, port in addresses}
