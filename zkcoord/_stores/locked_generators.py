@@ -45,6 +45,7 @@ class _OwnedGenerator(Generator[object, object, object]):
             value = method(*arguments)
         finally:
             self._owner.leave()
+        # The thread's code that gets the value may re-enter the lock until the next step.
         self._owner.suspend()
         return value
 
@@ -70,11 +71,14 @@ def wrap_generator(
         """Acquire the lock, and delegate to the user's plain generator."""
         owner = GeneratorOwner()
         try:
+            # While `is_acquiring` is true, the joined thread acquires as this owner, unless it holds the lock already.
             owner.join(current_thread_owner())
             with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
                 return (yield from _OwnedGenerator(start(arguments, keywords, held_grant), owner))
         except AcquireTimeoutError as error:
+            # If the lock was acquired, the timeout comes from the user's code, and does not mean that this lock is
+            # busy.
             if not owner.is_acquiring or busy is None:
                 raise
             owner.leave()
@@ -101,6 +105,8 @@ def wrap_generator(
                         # Close the scope while the consumer runs: a loss cancels the task that waits for a
                         # value, never the consumer's own code.
                         if cancels_on_loss:
+                            # `_scopes` is the grant's stack of cancel scopes. None says that the block has ended
+                            # without an error.
                             held_grant._scopes.pop().close(None)
                         try:
                             next_step = partial(generator.asend, (yield value))
@@ -109,6 +115,7 @@ def wrap_generator(
                         except BaseException as thrown:
                             next_step = partial(generator.athrow, thrown)
                         else:
+                            # No scope was open while the consumer ran. `check` raises if the lock was lost meanwhile.
                             if cancels_on_loss and not held_grant.is_released:
                                 held_grant.check()
                         finally:
@@ -116,6 +123,7 @@ def wrap_generator(
                             if running_task() is not None:
                                 owner.join(current_task_owner())
                         if cancels_on_loss:
+                            # Open a new scope, for the task that runs the next step.
                             held_grant._begin_scope()
         except AcquireTimeoutError as error:
             if not owner.is_acquiring or busy is None:

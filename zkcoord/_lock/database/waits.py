@@ -52,6 +52,7 @@ def _find_suspect_lock(paths: Sequence[str]) -> KeptLock | None:
     """
     if not keeping_transactions:
         return None
+    # `find_lock_without_grant` returns one of a transaction's hidden locks, or None.
     callers_locks = filter(
         None,
         [
@@ -61,6 +62,7 @@ def _find_suspect_lock(paths: Sequence[str]) -> KeptLock | None:
         ],
     )
     suspects = [*callers_locks, *(kept for kept in kept_locks_on(paths) if kept.is_held_only_by_transaction)]
+    # `released_at` is when the program last released the lock, which has been hidden since then.
     return min(suspects, key=lambda kept: kept.released_at, default=None)
 
 
@@ -78,7 +80,7 @@ def cause_of_timeout(paths: Sequence[str]) -> str:
     return "" if kept is None else _deadlock_message(kept)
 
 
-# --- for a row. The cursors are the driver's, since programs count their queries.
+# --- for a row. The cursors are the driver's, since programs count the queries of Django or SQLAlchemy.
 
 
 class RowLockTimeout:
@@ -123,6 +125,7 @@ def _replace_mysqls_wait(cursor: Any, old_s: int, new_s: int) -> bool:
 
 def explain_wait(error: BaseException, transaction: KeepingTransaction) -> None:
     """If `error` is a timeout on a row, and the transaction has a hidden lock, add a note on the possible deadlock."""
+    # Django and SQLAlchemy wrap the driver's error, which is then the cause.
     cause = error.__cause__
     # psycopg 3 has the code in ``sqlstate``, psycopg2 in ``pgcode``, and MySQL's drivers in the first argument.
     codes = getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *(cause or error).args[:1]

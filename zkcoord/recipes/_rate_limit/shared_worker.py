@@ -34,6 +34,7 @@ class SharedWorker:
 
     def __init__(self, purpose: Hashable, name: str) -> None:
         self.has_ended = False
+        # `grant_scope` returns a key that is equal for all callers who can share a lock that is acquired now.
         self._key = (os.getpid(), grant_scope(), purpose)
         self._name = name
         self._calls: dict[Call, bool] = {}  # an ordered set, oldest first
@@ -78,6 +79,8 @@ class SharedWorker:
         try:
             name_current(self._name)
             while True:
+                # An event can be set only once, so each round gets a new one. That comes before the check of the calls,
+                # so that no `wake` after the check is lost.
                 self._wakeup = OneShotEvent()
                 if not self._calls:
                     return
@@ -87,6 +90,7 @@ class SharedWorker:
 
     def _end(self) -> None:
         """Unregister this worker, and wake its calls, so that they join another. Safe to call twice."""
+        # Another worker may have this key by now, and must stay registered.
         remove_if_same(_workers, self._key, self)
         # Set this first: a call that joins too late to be woken below then sees it.
         self.has_ended = True

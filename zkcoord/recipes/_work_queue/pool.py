@@ -9,10 +9,11 @@ is *handed back* returns to the queue without having failed. A *claimer* is one 
 2. If there is no item, it joins the pool's idle workers. Only the first of these searches again, and wakes the next
    one when it has picked an item.
 3. While a worker is idle, the pool waits for a permit of a semaphore that all idle pools share
-   (`idle_pools_async`). With a permit, each change of the queue wakes that first worker. Without one, the worker
-   polls every few seconds.
+   (`idle_pools_async`). With a permit, the pool *watches*: each change of the queue wakes that first worker. Without
+   one, the worker polls every few seconds.
 
-An error that ends ``run`` lets the running items finish first. Only ``stop`` and ``close`` are permanent.
+An error that ends ``run`` lets the running items finish first. Only the work queue's ``stop`` and ``close`` are
+permanent.
 """
 
 import os
@@ -82,6 +83,7 @@ class ConsumerPool:
 
         The first error that has stopped the pool is raised after the workers have ended.
         """
+        # Where user code can cancel its caller, `call_isolated` shields the caller from that.
         call_isolated(self._serve, function, count)
         if self._errors:
             raise self._errors[0]
@@ -89,14 +91,17 @@ class ConsumerPool:
     def _serve(self, function: Callable[[Item], object], count: int) -> None:
         """Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended."""
         try:
+            # The finder reads the queue for the workers, and calls its listeners when the queue changes.
             self._finder.listeners.add(self._on_change)
             self._spawned.append(spawn(self._queue_while_idle))
+            # The first entry is no worker, hence ``<=``.
             while len(self._spawned) <= count and not self._stopped.is_set():
                 self._spawned.append(spawn(self._work, function))
             self._stopped.wait()
             self._join()
         except BaseException as error:
             self.request_stop()
+            # A caller that is being closed may not wait.
             if not isinstance(error, GeneratorExit):
                 self._join_unless_interrupted()
             raise
@@ -133,9 +138,11 @@ class ConsumerPool:
             if caller is not None:
                 caller.is_stopping = True
             while (other_workers := self._other_workers()) and not deadline.is_over:
+                # Nobody sets this event, so this only sleeps.
                 Event().wait(deadline.within(STOP_POLL_S))
             has_ended = not any(worker.claimed for worker in other_workers)
             if not has_ended:
+                # The items stay claimed, but use up no attempt if the process exits.
                 self._claims.mark_pooled_handed_back()
             return has_ended
         finally:
@@ -159,6 +166,7 @@ class ConsumerPool:
         """Wait until the workers and the wait for a permit have ended, or `timeout_s` has passed."""
         deadline = Deadline(timeout_s)
         while self._is_alive() and not deadline.is_over:
+            # This cancels the wait for a permit. It is repeated, since that wait may not have begun yet.
             self._idle_pool_queue.cancel()
             Event().wait(STOP_POLL_S)
 
@@ -205,6 +213,8 @@ class ConsumerPool:
                         is_new = False
                         self._process_claim(worker, claimed)
                 except BaseException as error:
+                    # Under gevent, a signal handler's exception may strike a worker. The call then passes it on to the
+                    # main greenlet, and returns True.
                     if not signals.forward_to_main_greenlet(error):
                         self._stop_with_error(error)
         finally:
@@ -230,6 +240,8 @@ class ConsumerPool:
         claimer = Claimer(self._idle_claimers, self._stopped)
         began = clock.now()
         try:
+            # `join` adds the claimer to the idle ones, unless it is among them, and clears `woken`. `leave` removes it,
+            # and wakes the next one.
             claimer.join()
             if is_new and not (self._idle_claimers.is_first(claimer) or self._stopped.is_set()):
                 claimer.woken.wait()  # one worker connects and creates the queue for all
@@ -237,11 +249,14 @@ class ConsumerPool:
                 claimer.join()
                 try:
                     if claimed := self._claim_or_sleep(claimer, began):
+                        # The pool then releases its permit, which spreads the items over all pools.
                         self._idle_pool_queue.on_worker_busy(claimer)
                         return claimed
                 except ZkCoordError as error:
                     if self._stopped.is_set():
                         return None
+                    # Once the pool has worked, `should_retry` accepts a rejected login, a denied permission, or a
+                    # refusal that may pass. It logs the error, and lengthens `pause_s` until `record_success`.
                     if not self._retries.should_retry(error):
                         raise
                     self._stopped.wait(self._retries.pause_s)
@@ -257,17 +272,23 @@ class ConsumerPool:
         finder = self._finder
         searched_at = clock.wall()
         no_deadline = Deadline(None)
+        # The last argument is the time after which a listing of the queue must have begun. With 0.0, any cached listing
+        # will do that no watch has outdated. The finder raises once the pool is stopped.
         claimed = finder.claim_first_free(claimer, no_deadline, 0.0)
         if claimed is None:
             claimed = finder.claim_first_free(claimer, no_deadline, began)
         if claimed is not None:
             self._retries.record_success()
             return claimed
+        # This makes the pool wait for a permit.
         self._idle_pool_queue.on_worker_idle(claimer)
         wait_s = None
         if self._idle_claimers.is_first(claimer):
-            if not finder.may_have_item():  # otherwise the server may be refusing its claim just now
+            # If the listings still show a free item, the server may be refusing its claim just now. That is no success.
+            if not finder.may_have_item():
                 self._retries.record_success()
+            # A pool that watches is woken by each change. So it sleeps until a delayed item is due, or the next
+            # listing.
             wait_s = (
                 finder.next_check_in_s(searched_at)
                 if self._idle_pool_queue.is_watching

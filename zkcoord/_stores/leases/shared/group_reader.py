@@ -30,7 +30,7 @@ from zkcoord.errors import QueueConflictError, ZkCoordError
 #: each, and MySQL's column has 65,535 bytes.
 MAX_DATA_LENGTH = 4_096
 
-#: The rule that a reader follows in the lock's queue.
+#: The rule that a reader follows in the lock's queue: it waits only for the writers ahead of it.
 _READER_RULE = READ["curator"]
 
 
@@ -67,6 +67,8 @@ class GroupSnapshot(NamedTuple):
 
 def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
     """Describe the read lock whose grant lists a member. `token` is the member's, or 0 to join."""
+    # The arguments after the rule: no timeout, not reentrant, the owner, no label yet, and no limit on the hold.
+    # `GROUP_OWNER_PATTERN` parses that owner.
     spec = common_spec(path, _READER_RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
     spec.label = data or None  # may be longer than a user's label
     return spec
@@ -80,7 +82,8 @@ class GroupReader:
         self._path = path
         # The owner and label of each reader, by its id in the lock's list.
         self._cached_descriptions: dict[str, tuple[str, str]] = {}
-        # Import the backend's modules now, in the caller's thread.
+        # Import the backend's modules now, in the caller's thread. This backend has the store's operations for
+        # read/write locks.
         _ = server.current_renewer().participant_backend
 
     def read(self, connection: object) -> GroupSnapshot:
@@ -103,9 +106,11 @@ class GroupReader:
         self._cached_descriptions = descriptions
         members = []
         for reader_id, (owner, label) in descriptions.items():
+            # A reader with another kind of owner is no member, so the path is that of an ordinary read/write lock.
             if not (owner_match := GROUP_OWNER_PATTERN.fullmatch(owner)):
                 return GroupSnapshot({}, conflict=wrong_kind_error(self._path, READ_WRITE))
             token = int(readers[reader_id].token)
+            # A member's first reader has the token 0 in its owner, since its token was not known yet.
             members.append(
                 (owner_match["id"], ListedMember(label, int(owner_match["token"]) or token, token))
             )
@@ -120,6 +125,8 @@ class GroupReader:
         participants = Participants(self._path, backend.read(connection, self._path))
         if error := participants.conflict_error(_READER_RULE):
             raise error
+        # In the lock's list, `owner` is the reader's id, not the field of its description. A reader is broken if an
+        # operator has ended its hold, and `remaining_s` is the time until it expires.
         return {
             reader.owner: reader
             for reader in participants.members

@@ -59,6 +59,7 @@ class _HostName:
             self._thread = None
             thread = threading.Thread(target=self._look_up, name="zkcoord-dns", daemon=True)
             with suppress(RuntimeError):  # the system has no thread left
+                # `process.start` returns False if the process is exiting.
                 self._thread = thread if process.start(thread) else None
             if self._thread is None and not self.ips:
                 self._look_up()
@@ -76,6 +77,8 @@ class _HostName:
             self.error = error.with_traceback(None)
             return
         old_ips = self.ips
+        # Item 4 is the socket address, which begins with the IP address. The dict removes duplicates, and keeps the
+        # order.
         new_ips = list(dict.fromkeys(str(address_info[4][0]) for address_info in answer))
         self.ips = new_ips or old_ips
         self.error = None
@@ -109,7 +112,8 @@ class AddressBook:
             name.wait(self._first_timeout_s if is_none_known else AT_ONCE_S)
             if not name.ips:
                 logger.warning("Cannot resolve %s: %s", name.host, name.error or "DNS has not answered yet")
-        # If DNS works and denies a name, its old address may belong to another machine by now.
+        # If DNS works and denies a name, its old address may belong to another machine by now. DNS counts as working if
+        # the last look-up of some name has succeeded.
         is_dns_working = any(name.ips and name.error is None and not _is_ip(name.host) for name in names)
         usable = [name for name in names if not (is_dns_working and name.is_denied)]
         addresses = [(name.host, ip, name.port) for name in usable for ip in name.ips]

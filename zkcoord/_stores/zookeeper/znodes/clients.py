@@ -1,8 +1,8 @@
 """
 Checks the ``client=`` argument of the functions in `zkcoord.znodes`, and whether that client is still running.
 
-The argument is a `Coordinator`, a kazoo client of the program, which a coordinator then *borrows*, or None for the
-process's default coordinator.
+A `Coordinator` is zkcoord's client for ZooKeeper. The argument is one of them, a kazoo client of the program, which a
+coordinator then *borrows*, or None for the process's default coordinator.
 """
 
 import threading
@@ -22,6 +22,8 @@ Client = Coordinator | KazooClientLike | None
 def check_client(client: Client) -> Client:
     """Return `client`. Raises `ConfigError` if it cannot be used as one."""
     if client is not None:
+        # `of` returns the coordinator for a client, and creates it if necessary. It raises if the client cannot be
+        # used.
         Coordinator.of(client)
     return client
 
