@@ -29,7 +29,8 @@ _PAUSE_PER_WAITER_S = 0.005
 #: its process for each waiter ahead of it, and for each path.
 _MAX_COUNTED_PER_WAITER_AHEAD = 10
 
-#: With notifications, waiters poll at most this often. Without them, the first waiter polls at least this often.
+#: Seconds. `_own_pause_s` gives a notified waiter at least this pause. Without notifications, it gives the first waiter
+#: at most this pause.
 _BACKUP_POLL_S = 0.1
 
 #: Shortest and longest pause of a waiter that saves connections, in seconds, and for how long its entry is kept.
@@ -88,6 +89,7 @@ def waiter_entry_after(
     The more there are, the longer their pauses, and so the longer the entry lasts. But if this process dies,
     the entry must not block others for longer than a lease, or than a new entry lasts if that is more.
     """
+    # The store has reported no entry for this waiter.
     if not reply.sequence:
         return previous
     crowded_s = NEW_WAITER_ENTRY.ttl_s + _PAUSES_PER_ENTRY_TTL * _PAUSE_PER_WAITER_S * waiters
@@ -98,6 +100,7 @@ def waiter_entry_after(
 def position_after(reply: BusyReply, mode: WaitMode, previous: QueuePosition, now: float) -> QueuePosition:
     """Return the position that a reply shows. If the queue has moved, the pauses may begin to grow anew."""
     if mode is WaitMode.DISCONNECTED:
+        # A reply has no `owner` while the lock is free, and is reserved for the next waiter.
         has_moved = reply.waiters_ahead != previous.ahead or not reply.owner
     else:
         has_moved_up = mode is WaitMode.POLLING and reply.waiters_ahead < previous.ahead
@@ -127,6 +130,7 @@ def poll_interval_s(
         wanted_s = min(max(waited_s, _MIN_DISCONNECTED_PAUSE_S), _MAX_DISCONNECTED_PAUSE_S)
     else:
         min_pause_s = max(_PAUSE_PER_WAITER_S * _count_similar_waiters(reply, mode, waiter_counts), answer_s)
+        # `remaining_s` is the time until the lock is free, unless its holder renews it. No pause is longer.
         wanted_s = min(reply.remaining_s, max(_own_pause_s(reply, mode, waited_s), min_pause_s))
     return min(wanted_s, waiter_entry.ttl_s / _PAUSES_PER_ENTRY_TTL)
 
@@ -140,6 +144,7 @@ def _own_pause_s(reply: BusyReply, mode: WaitMode, waited_s: float) -> float:
     """Return the pause of a process's only waiter on a fast store."""
     grown_s = min(waited_s * _SHARE_OF_WAIT, _LONGEST_PAUSE_S)
     if mode is WaitMode.NOTIFIED:
+        # The store sets `may_poll_slowly` if a notified waiter gains nothing from frequent polls.
         return _LONGEST_PAUSE_S if reply.may_poll_slowly else max(grown_s, _BACKUP_POLL_S)
     return min(grown_s, _BACKUP_POLL_S) if reply.is_next else grown_s
 

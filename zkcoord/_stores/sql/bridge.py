@@ -92,6 +92,7 @@ class AsyncioBridge:
         Yields "" as soon as it listens, and after each `LISTEN_TIMEOUT_S` without a notification. Raises
         `ConnectionError` once the connection is closed or aborted.
         """
+        # asyncpg passes the payload as the listener's last argument.
         self._wait(self.driver_connection.add_listener(channel, lambda *event: self._payloads.put(event[-1])))
         payload: str | None = ""
         while payload is not None and not self.driver_connection.is_closed():
@@ -115,7 +116,8 @@ class AsyncioBridge:
     def close(self) -> None:
         """Close the connection, even if the network is unresponsive."""
         closing = asyncio.run_coroutine_threadsafe(self._close(), self._loop)
-        if threading.current_thread().name != _THREAD_NAME:  # a finalizer can run on any thread
+        # A finalizer can run on any thread, and the loop's own thread must not wait for the loop.
+        if threading.current_thread().name != _THREAD_NAME:
             closing.result(_CLOSE_TIMEOUT_S)
 
     def _wait[T](self, call: Coroutine[Any, Any, T]) -> T:
@@ -132,6 +134,7 @@ class AsyncioBridge:
         adapted = connect_from_engine(engine)
         engine.dialect.set_isolation_level(adapted, "AUTOCOMMIT")
         if self._driver == "psycopg":
+            # psycopg then prepares no statements, which would not be found again behind a pooler.
             adapted.driver_connection.prepare_threshold = None
         return adapted
 
@@ -149,8 +152,10 @@ class AsyncioBridge:
         if self.prepares_statements and values:
             statement = await self._prepare(text % placeholders)
         else:
+            # The empty name makes it PostgreSQL's unnamed statement, which lasts only until the next one.
             statement = await self.driver_connection.prepare(text % placeholders if values else text, name="")
         rows = await statement.fetch(*map(values.get, names))
+        # The status ends in the row count if there is one, as in "UPDATE 3".
         count = statement.get_statusmsg().rpartition(" ")[2]
         return int(count) if count.isdigit() else -1, list(map(tuple, rows)), 0
 
@@ -164,6 +169,7 @@ class AsyncioBridge:
         return statement
 
     async def _run_script(self, text: str) -> list[str]:
+        """Run `run_script`'s statements with asyncpg or psycopg, and collect the texts of the notices meanwhile."""
         connection = self.driver_connection
         notices = list[str]()
         if self._driver == "asyncpg":
@@ -186,7 +192,9 @@ class AsyncioBridge:
     async def _close(self) -> None:
         connection = self.driver_connection
         closing = connection.terminate() if self._driver == "asyncpg" else connection.close()
-        await (closing or asyncio.sleep(0))  # a transport closes its socket in the loop's next iteration
+        # Some drivers return an awaitable, and others None. After None, wait for the loop's next iteration, in which a
+        # transport closes its socket.
+        await (closing or asyncio.sleep(0))
 
 
 class BridgeCursor:

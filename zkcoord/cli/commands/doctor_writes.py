@@ -31,6 +31,7 @@ def check_writes(admin: ZkAdmin, root: str) -> Iterator[Finding]:
         refusal = _try_create(admin, path)
     if isinstance(refusal, QuotaExceededError):
         text = "a hard quota is used up, so no lock can be taken: delete znodes, or raise it with setquota"
+        # A `Finding` has a level ("fault" is the worst), the name of the check, a text, and what it is about.
         yield Finding("fault", "writes", text, path_text(path))
     elif isinstance(refusal, NoAuthError):
         text = "the ACL lets this client create no lock here: give --auth-file, or grant CREATE with setAcl"
@@ -59,7 +60,8 @@ def _is_closed_to_all_clients(admin: ZkAdmin, path: str, root: str) -> bool:
         return False
     acls, stat = reply
     built_in_children = int(path == "/" and not admin.client.chroot)  # the znode /zookeeper
-    # Each child has its own ACL, which may allow locks.
+    # Each child has its own ACL, which may allow locks. The children of an ancestor do not count: they are not in
+    # `root`.
     has_children = path == root and stat.numChildren > built_in_children
     return not has_children and not any(acl.perms & Permissions.CREATE for acl in acls)
 
@@ -75,6 +77,7 @@ def _try_create(admin: ZkAdmin, directory: str) -> object:
     transaction.create(child, bytes(_MEMBER_BYTES), ephemeral=True)
     transaction.check(f"{child}/missing", 0)
     try:
+        # kazoo returns the error of each operation as a value. The first is that of the create.
         return transaction.commit_async().get(timeout=admin.deadline.remaining())[0]
     except (KazooException, KazooTimeoutError) as error:
         return error

@@ -60,6 +60,7 @@ class RunArguments:
         values = {
             name: _native(text) for name, text in self.crontab_variables.items()
         } | self.redacted_variables
+        # Variables that begin with ``ZKCOORD_RUN_`` are this job's options, and not meant for a `run` in its command.
         return {
             name: text
             for name, text in values.items()
@@ -69,6 +70,7 @@ class RunArguments:
 
 def comment_parser() -> click.Command:
     """Return a click command that parses a ``# job:`` comment. It has the options of `run`, and ``--catch-up``."""
+    # Gives the options of `run` their environment variables, such as ``ZKCOORD_RUN_WAIT``.
     show_environment(run)
     options: list[click.Parameter] = [
         parameter for parameter in run.params if isinstance(parameter, click.Option)
@@ -97,13 +99,18 @@ def run_arguments_for(
     option_variables = {
         name: _native(line.variables[name]) for name in _variables_read_by(parser) if name in line.variables
     }
+    # Parsing stores the connection's options in `settings`, and marks those from a command line in
+    # `is_from_command_line`. So each line needs its own copy of both.
     settings = replace(cron_settings, is_from_command_line=dict(cron_settings.is_from_command_line))
     try:
         with _environment(option_variables):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
+            # The environment without secrets, while the crontab's variables are part of it.
             inherited = inherited_environment()
             directory = os.path.expanduser(_native(line.variables.get(DIRECTORY_VARIABLE, ""))) or None
-        if not settings.is_from_command_line.get("hosts"):  # --hosts is on no command line
+        # Neither `zkcoord cron` nor the job's comment has --hosts, so the variables choose the servers.
+        if not settings.is_from_command_line.get("hosts"):
+            # Raises `ConfigError` if ``ZKCOORD_HOSTS`` is only set under a misspelt name.
             check_spelling(line.variables)
             if option_variables.get(HOSTS_VARIABLE) == "":  # click treats an empty variable as unset
                 raise ConfigError(f"{HOSTS_VARIABLE} is empty: name the servers, or delete that line")

@@ -22,18 +22,21 @@ class CrontabVariables(Mapping[str, str]):
         new = CrontabVariables()
         new._values = self._values
         new._version = self._version + 1
+        # XOR adds the new pair to the hash, and takes out the pair that it replaces.
         new._digest = self._digest ^ hash((name, value)) ^ (hash((name, self[name])) if name in self else 0)
         self._values.setdefault(name, []).append((new._version, value))
         return new
 
     def __getitem__(self, name: str) -> str:
         values = self._values[name]
+        # How many assignments of this name were made up to this version. The last of them counts.
         count = bisect_right(values, self._version, key=lambda value: value[0])
         if not count:
             raise KeyError(name)
         return values[count - 1][1]
 
     def __iter__(self) -> Iterator[str]:
+        # A name is set if its first assignment is not later than this version.
         return (name for name, values in self._values.items() if values[0][0] <= self._version)
 
     def __len__(self) -> int:

@@ -24,7 +24,8 @@ _WORDS = rf"\b(every\w*|(?!second\b){_UNIT}|\w*(day|night)s?|week\w+|\w*({_UNIT}
 #: Words for periods, whose misspellings are suspect.
 _PERIODS = ("minute", "hour", "hourly", "day", "daily", "week", "weekly", "month", "monthly")
 
-# A name is refused only for the following. It may come from data, as "@acme/api@1.4", "Outer$Inner" or "payday" do.
+# Only the patterns below get a name refused. They are narrower, since a suspect name may come from data, as
+# "@acme/api@1.4", "Outer$Inner" or "payday" do.
 
 #: A substitution or variable of a shell, a field of strftime, and the placeholder of a template.
 _SURELY_UNEXPANDED = (
@@ -83,11 +84,14 @@ def name_warning(name: str) -> str | None:
 def is_surely_not_a_name(suspect_name: str) -> bool:
     """Return whether a suspect name has the syntax of a shell or of a scheduler, or speaks of nothing but time."""
     text = " ".join(suspect_name.lower().split()).strip("'\"“”‘’")
+    # Remove the zone that a line of cron may begin with.
     text = re.sub(r"^(cron_)?tz=\S* ", "", text).replace("_", " ")
     if re.search(_SURELY_UNEXPANDED, suspect_name) or re.search(_SURELY_FIELDS, text):
         return True
+    # A single word that is close to "hourly", "daily", "weekly" or "monthly".
     if re.fullmatch(r"@?[a-z]+ly", text) and difflib.get_close_matches(text, _ADVERBS, cutoff=0.8):
         return True
+    # Remove all that surely speaks of time. If only fillers remain, the name says nothing else.
     without_times, count = re.subn(rf"{_TIMES}|\bevery {_UNIT}\b|{_SURE_WORDS}", "", text)
     speaks_only_of_time = count > 0 and not re.search(r"\w", re.sub(_FILLERS, "", without_times))
     return speaks_only_of_time and not re.fullmatch(_HEXADECIMAL, text)

@@ -25,7 +25,11 @@ def record_attempt(path: str, slot: str) -> None:
 
 
 def earlier_test_warning(path: str, slot: str) -> str | None:
-    """Return the warning for a call that has found its slot ended; None outside of tests, or if this test ended it."""
+    """
+    Return the warning for a call that has found its slot ended.
+
+    Return None outside of tests, or if the running test has itself made an attempt at that slot.
+    """
     test = _running_test()
     if test is None or (_attempts[0] == test and (path, slot) in _attempts[1]):
         return None

@@ -56,10 +56,15 @@ def _keeps_others_out(grant: TransactionGrant, owner: Any, will_fence: bool) -> 
     must have come before the expiry, unless a fence will check the lock's row. This says nothing of the session's other
     databases, which may commit later.
     """
+    # `_hold` is the lock's state, which the grants of a re-entered lock share. Its `deadline` is the end of the lease,
+    # and `DEADLINE` is the reason of a loss by expiry. `_sqlite_file` is empty on other stores.
     if grant._hold.loss() is not LossReason.DEADLINE or not (file := grant._sqlite_file):
         return False
+    # Only a Core connection has `exec_driver_sql`. A session's own connections are those whose transactions it has
+    # begun or will commit.
     for connection in [owner] if hasattr(owner, "exec_driver_sql") else own_connections(owner):
         if has_written_to(file, connection):
+            # zkcoord's listeners keep a tracker on the connection, which knows when the first write under a lock ended.
             tracker = vars(connection).get(STATEMENTS_ATTRIBUTE)
             return will_fence or (tracker is not None and tracker.first_write_at < grant._hold.deadline)
     return False
@@ -86,6 +91,7 @@ def check_commit(
     """
     flush_all(session)
     for connection in own_connections(session) if fences else ():
+        # Raises if an earlier error has aborted a transaction on PostgreSQL, whose commit would silently roll back.
         check_not_aborted(connection)
     after_flush()
     if fenced is None:
@@ -100,6 +106,7 @@ def fence_session(session: Any, grants: Iterable[TransactionGrant], fenced: obje
 
     If there is such a connection, locks in SQLite are left out: its fence would block the other connections.
     """
+    # One grant for each lock, since a re-entered lock has several. Only a lock in a SQL database has a fence.
     grant_by_hold = {
         id(grant._hold): grant
         for grant in grants
@@ -107,6 +114,7 @@ def fence_session(session: Any, grants: Iterable[TransactionGrant], fenced: obje
     }
     for connection in own_connections(session):
         if connection is not fenced:
+            # This skips a connection that surely has nothing to commit, and raises if the database has lost a lock.
             fence_writer(grant_by_hold.values(), connection)
 
 

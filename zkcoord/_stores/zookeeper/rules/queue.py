@@ -7,6 +7,9 @@ of the members that it must wait for (its *blockers*), and all markers that may 
 semaphore, the rule's *weight* is how many permits the member takes, and the *limit* is how many permits there are.
 Other locks have the weight 0. `me` is the name of the member for which a function decides.
 
+A rule's *dialect* is the library whose names it follows, such as "curator" or "kazoo". An *owner* is the thread, task
+or name for which a lock is held.
+
 A member watches only the *nearest* blocker ahead. It cannot be granted while that blocker exists, and a release wakes
 only one waiter. ZooKeeper's lock recipe and Curator's ``StandardLockInternalsDriver`` do the same.
 
@@ -97,6 +100,7 @@ class PathQueue:
     @property
     def has_stat(self) -> bool:
         """Whether the member's stat is known. The reply to a transaction does not include it."""
+        # `czxid` is 0 until the stat has been read.
         return self.node is not None and self.node.czxid != 0
 
     def exhausted_outcome(self) -> Outcome | None:
@@ -121,6 +125,7 @@ class PathQueue:
         Return None if they do not, or if there is a conflict or an unusable `limit`. This creates nothing.
         """
         rule = self.rule
+        # It has the highest possible number, so it sorts behind all members.
         imagined_member = f"{rule.marker}{MAX_SEQUENCE}"
         decision: Decision | None = None
         if not rule.weight:
@@ -237,8 +242,10 @@ def decide_permits(children: Iterable[str], me: str, rule: Rule, limit: int) -> 
     fitting_count = fitting(ahead, permits_for_others)
     if fitting_count == len(ahead):
         return Granted()
+    # Count back from `me`: the members that still leave enough permits, and the one more that does not.
     nearest, *also_watch = islice(reversed(ahead), fitting(reversed(ahead), permits_for_others) + 1)
     oldest = tuple(ahead[: fitting_count + 1])
+    # The members ahead that fit into the limit are holders, and the rest wait.
     waiters = len(ahead) - fitting(ahead, limit)
     return Blocked(nearest, oldest[0], len(ahead), tuple(also_watch), waiters, oldest)
 
@@ -253,6 +260,7 @@ def _sort_permits(names: tuple[str, ...], marker: str) -> tuple[list[str], dict[
     weights = {}
     conflicts = []
     for name in names:
+        # None for a child that is no member of any known lock library. A negative number has overflowed.
         parsed = parse(name)
         if parsed is None:
             continue

@@ -40,6 +40,7 @@ def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
 
     Only the paths are compared, so a hold may be on other servers.
     """
+    # A critical section is a tuple whose second item is the id of its process. A forked child ignores its parent's.
     return [
         (session, hold, member)
         for session in all_sessions()
@@ -52,15 +53,20 @@ def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
 
 def _acts_for_hold(hold: Hold, acquire: BaseAcquire, is_same_client: bool) -> bool:
     """Whether an acquire of the calling thread or task acts for the owner or a critical section of this hold."""
+    # A hold has one key for each of its paths: the path, the kind of member, and the key of the owner.
     _, _, owner_key = hold.keys[0]
     if owner_key == acquire.owner.key or hold_of_running_callback.get() is hold:
         return True
-    if acquire.is_try and acquire.owner.name:  # it has another owner, and does not wait
+    # A non-blocking acquire with an explicit ``owner=`` has another owner, and does not wait.
+    if acquire.is_try and acquire.owner.name:
         return False
     is_thread_waiting = acquire.mailbox.__class__ is SimpleQueue  # not a task
+    # `is_blocked_by_caller` is true if the caller itself runs the section. A thread that waits also stops the sections
+    # of all tasks on that thread.
     blocks_section = any(
         is_blocked_by_caller(section, is_thread_waiting) for section in list(hold.critical_sections.values())
     )
+    # `members_seen_lost` is set when a critical section sees its loss. The tasks that it then starts inherit it.
     return blocks_section or (is_same_client and members_seen_lost.get() == hold.members)
 
 
@@ -76,16 +82,20 @@ def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, sin
 
     def on_stat(hold: Hold, moment: float, code: int, *_: object) -> None:
         def stop_retaining(_: float) -> None:
+            # The acquire is still running.
             if acquire in session.state.acquires:
                 hold.stop_retaining()
 
-        if not code:  # else it is on other servers
+        # Code 0 means that the member exists, and so is on the acquire's servers.
+        if not code:
             session.service.call_at(moment, stop_retaining)
 
     for hold_session, hold, member in retained_holds_in(queue_requests.directories[queue_index]):
         is_own = _acts_for_hold(hold, acquire, hold_session is session)
         if is_own or hold.loss_seen_at <= since:
             on_reply = partial(on_stat, hold, since if is_own else since + RETENTION_GRACE_S)
+            # A request is an operation, its body, the reply's callback, and a watch or None. The session's background
+            # thread reads `inbox`, so that thread calls `on_stat`.
             session.send_requests(
                 session.inbox, [(protocol.EXISTS, protocol.pack_read(member), on_reply, None)]
             )
@@ -107,19 +117,24 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
             session.send_requests(
                 mailbox, [(protocol.EXISTS, protocol.pack_read(member), protocol.ignore_reply, None)]
             )
+            # Wait for one reply. The result is that reply, or None at the time `until`.
             mail = yield until, 1
             if mail is None:
                 return False
+            # A reply is its callback, its error code, its data and an offset in that data.
             _, code, _, _ = mail
-            if not code:  # else it is on other servers
+            # Code 0 means that the member exists, and so is on the acquire's servers.
+            if not code:
                 hold.stop_retaining()
                 has_freed_any = True
+                # The hold's session deletes the members in the background. They are gone once neither table has them.
                 while any(
                     path in hold_session.state.holds or path in hold_session.clean_up.pending_deletes
                     for path in hold.members
                 ):
                     if now() >= until:
                         return False
+                    # This only pauses.
                     yield now() + _POLL_S, 1
     return has_freed_any
 
