@@ -1,9 +1,9 @@
 """
 `PersistentEntry`: the base class of objects that keep an entry on a server until the program deletes it.
 
-An *entry* is a znode, or a process's membership in a group. A background task creates it. If it is a kind
-that ends with a session or a lease, the task also restores it. All such tasks of a process share one background
-thread, which runs an event loop. Callers wait for them with `persistent_entry_waits`.
+An *entry* is a znode, or a process's membership in a group. A background task creates the entry. If the entry ends with
+a session or a lease, the task also restores it. All such tasks of a process share one background thread, which runs an
+event loop. Callers wait for the tasks with `persistent_entry_waits`.
 """
 
 import asyncio
@@ -47,6 +47,8 @@ def in_background[T](work: Coroutine[Any, Any, T]) -> Future[T]:
 def _run(loop: asyncio.AbstractEventLoop) -> None:
     """Run the background thread's event loop until it is stopped, and then close it."""
     try:
+        # Under gevent, a signal handler's exception can end the loop. It then goes to the main greenlet, and the loop
+        # runs again.
         signals.run_restarting(loop.run_forever)
     finally:
         loop.close()
@@ -66,7 +68,9 @@ class PersistentEntry(ABC):
         self.ended: str | None = None
         self._pid = 0  # the process that keeps the entry; 0 before the first request
         self._task: asyncio.Task[None] | None = None
-        self._refused: Exception | None = None  # the error that has blocked the newest request so far
+        # The error that has blocked the newest request so far. A subclass sets it while it keeps trying, and a caller
+        # whose timeout expires gets it in place of `_timeout_error`.
+        self._refused: Exception | None = None
 
     @property
     def data(self) -> bytes | None:
@@ -99,6 +103,8 @@ class PersistentEntry(ABC):
         """
         if self.is_inherited:
             raise process.foreign_process_error(self._pid, "this kept znode or group member")
+        # `data` shows a new request at once. A change is left to `_begin`, which first checks that the entry is still
+        # kept.
         if not is_change:
             self._pid = os.getpid()
             self._data = data

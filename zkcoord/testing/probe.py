@@ -81,6 +81,7 @@ def first_address(hosts: str) -> tuple[str, int]:
     """Return host and port of the first server in a connection string such as ``a:2181,b:2181/chroot``."""
     first = hosts.split("/", 1)[0].split(",", maxsplit=1)[0].strip()
     host, _, port = first.rpartition(":")
+    # The address has no port: it is a bare name, or an IPv6 address in brackets. Use ZooKeeper's default port.
     if not host or first.endswith("]"):
         host = first
         port = "2181"
@@ -111,6 +112,7 @@ def wait_until_ready(
             answer = four_letter(host, port, "srvr", timeout=2.0)
         except OSError as error:
             answer = repr(error)
+        # Only a server that serves clients reports its mode, such as "standalone" or "leader".
         if "\nMode: " in answer:
             return
         clock.sleep(0.05)  # polling a foreign process: there is no event to wait for

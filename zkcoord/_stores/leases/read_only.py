@@ -19,8 +19,9 @@ from zkcoord._stores.leases.backend import WorkerGroup
 #: Longest time between two reconnects, in seconds.
 _MAX_RECONNECT_INTERVAL_S = 0.5
 
-#: That time is also at most this share of the time that a request has left, by the kind of request. A renewal
-#: is repeated at that interval.
+#: That time is also at most this share of the time that a request has left, by the group of the pool's threads that
+#: serves the request: `CALLERS` for acquires, releases and records, `RENEWALS` for renewals of leases, and `RETRIES`
+#: for work that nobody waits for. A renewal is repeated at that interval.
 _RECONNECT_INTERVAL_SHARE = {
     WorkerGroup.CALLERS: 1 / 4,
     WorkerGroup.RENEWALS: 1 / 8,
@@ -40,7 +41,8 @@ class ReadOnlyReconnectPolicy:
         self._releases = deque(
             [-inf] * _MAX_RELEASE_RECONNECTS, _MAX_RELEASE_RECONNECTS
         )  # when releases were refused on new connections
-        self._releases_at_exit = self._releases.copy()  # counted apart, since nothing repeats them
+        # Releases at the process's exit are counted apart, since nothing repeats them.
+        self._releases_at_exit = self._releases.copy()
 
     def should_keep_connection(
         self, worker_group: WorkerGroup, ends_at: float, *, is_new: bool, is_release: bool = False
@@ -58,10 +60,14 @@ class ReadOnlyReconnectPolicy:
             if is_release:
                 releases.append(now)
             return True
+        # `releases[0]` is the oldest of the last `_MAX_RELEASE_RECONNECTS` refusals. If it is a second old, the limit
+        # is not reached.
         if is_release and now >= releases[0] + 1.0:
             return False
         interval_s = min(_MAX_RECONNECT_INTERVAL_S, (ends_at - now) * _RECONNECT_INTERVAL_SHARE[worker_group])
-        # If the last reconnect has confirmed nothing for an interval, it has probably found a new primary.
+        # Keep the connection if a reconnect was tried within the last interval, and a new connection was refused within
+        # the last two. If the last reconnect has brought no refusal for an interval, it has probably found a new
+        # primary.
         if now < min(self._tried_at, self._confirmed_at + interval_s) + interval_s:
             return True
         self._tried_at = now

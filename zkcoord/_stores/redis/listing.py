@@ -38,6 +38,9 @@ return found
 # 1. The server's clock in µs.
 # 2. The holder, and then each waiter that has not expired, as (id, data, token, sequence number, remaining ms).
 # 3. For a semaphore or read/write lock, (id, description) of each holder and waiter.
+#
+# The lock's own key has the holder's id in 32 characters, and then its data. The id `SHARED_OWNER` stands for a
+# semaphore or read/write lock. A waiter's entry has its expiry, two other numbers, and its data.
 _READ_QUEUES = f"""
 local time = redis.call('time')
 local now, found = time[1] * 1000000 + time[2], {{}}
@@ -80,6 +83,7 @@ def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) ->
     """Return the raw values of records by path, without missing ones."""
 
     def request(name: str, keys: list[str]) -> _Request:
+        # The first of a lock's usual keys is its own key.
         return [_key_of_kind(keys[0], "records")], [len(paths_by_lock[name]), *paths_by_lock[name]]
 
     replies = _run_for_each(connection, _READ_RECORDS, [*paths_by_lock], request)
@@ -102,6 +106,7 @@ def read_reservations(
     """
 
     def request(name: str, keys: list[str]) -> _Request:
+        # A queue lock has no kinds. Its count is therefore 0, which has the script read its hash of places.
         kinds = others.get(name, ())
         lock_key = keys[0]
         script_keys = [
@@ -110,6 +115,7 @@ def read_reservations(
         return script_keys, [len(kinds)]
 
     replies = _run_for_each(connection, _READ_RESERVATIONS, [*queue_locks, *others], request)
+    # A reply is the server's clock and a result. A queue lock's result has paths and values in turn.
     words = [word for queue_lock in queue_locks for word in replies[queue_lock][1]]
     values = {path.decode(): value for path, value in zip(words[::2], words[1::2], strict=True)}
     now_us = min((replies[queue_lock][0] for queue_lock in queue_locks), default=0)
@@ -120,6 +126,7 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
     """Return the holder and waiters of each lock, by its path."""
 
     def request(name: str, keys: list[str]) -> _Request:
+        # The third key names the waiter for which the lock is set aside, which a listing does not need.
         lock, last_token, _, queue_key, waiters = keys
         return [lock, last_token, queue_key, waiters, _key_of_kind(lock, "members")], []
 
@@ -158,6 +165,7 @@ def _run_for_each(
     `request` gets a lock's path and its usual keys, and returns that lock's part of KEYS and ARGV.
     """
     if isinstance(connection, ClusterConnection):
+        # The braces make the path a hash tag, so that all keys of a lock are in one hash slot.
         requests = [request(name, key_names(connection, f"{{{name}}}")) for name in names]
         replies = _run_in_cluster(connection, script, requests)
     else:
@@ -179,10 +187,13 @@ def _run_in_cluster(cluster: ClusterConnection, script: str, requests: Sequence[
 
     The keys of a script must be in one hash slot, so each lock gets its own script, in a pipeline to its node.
     """
+    # A request is its keys and its arguments. Its first key decides which node gets it.
     request_by_first_key = {request[0][0]: request for request in requests}
     replies: dict[str, Any] = {}
     if len(requests) > 1:
         cluster.load_slots()
+        # Keys of nodes that are suspected to have failed are in no group. `on_node` calls the function with a
+        # connection to the node that has the given key, and follows redirects.
         for keys in cluster.group_by_node(request_by_first_key):
             node_replies = cluster.on_node(
                 keys[0], partial(_pipeline, script, [request_by_first_key[key] for key in keys])
@@ -195,6 +206,7 @@ def _run_in_cluster(cluster: ClusterConnection, script: str, requests: Sequence[
         replies[key] = cluster.on_node(
             key, partial(_run, script=script, requests=[request_by_first_key[key]])
         )
+    # Each script has run for one lock, so its reply has one item.
     return [replies[key][0] for key in request_by_first_key]
 
 

@@ -31,8 +31,10 @@ def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callab
     """
     path = partitioner.path
     shown_path = path_text(partitioner.path)
+    # Redis and SQL store records under a lock. As for a job, that is the lock ``PATH/lock``.
     store = store_for(admin.store, job_lock_path(partitioner.path))
     locks = {f"{path}/members", *shard_paths(path, partitioner.shards)}
+    # If a lock has a holder or waiter, the question is skipped, and the check below refuses.
     if not admin.locks_in_use(locks):
         if not confirm(f"Forget that {shown_path} has {partitioner.shards} shards?"):
             return exit_codes.FAILED
@@ -52,14 +54,18 @@ def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callab
         return exit_codes.FAILED
     for path_to_delete in (*child_paths, path):
         admin.reset_deadline()
-        store.delete(path_to_delete, None, admin.deadline)  # a znode stays if it has children
-    if admin.locks_in_use(locks):  # a new member may have checked the number just before the delete
+        # None means whatever version the record has. A znode stays if it has children.
+        store.delete(path_to_delete, None, admin.deadline)
+    # A new member may have checked the number just before the delete. Then store the record again, with the same
+    # number. `PARTITIONER_CHILDREN` has the names that may already be below its path.
+    if admin.locks_in_use(locks):
         store.ensure_record(
             Record(path, "partitioner", shards=int),
             PARTITIONER_CHILDREN,
             admin.deadline,
             shards=partitioner.shards,
         )
+    # Read the record again. It is still there if it was just restored, or if its znode has children.
     if any(ownership.shards == partitioner.shards for ownership in read_shard_ownerships(admin, [path])):
         say(f"not forgotten: {shown_path} is in use: stop its members first")
         return exit_codes.FAILED

@@ -49,6 +49,8 @@ def queues(settings: CliSettings, root: str) -> None:
     A count is "-" if you have no permission to read it, or if this release cannot count it in the stored format.
     """
     with open_zk_admin(settings) as admin:
+        # The walk yields batches of child names by path. It finds the directories of locks, and those that `also`
+        # accepts: here, znodes with a child that is named like one of a work queue's directories.
         batches = walk_batches(
             admin.client, root, admin.deadline, admin.unreadable, also=lambda _, names: may_have_items(names)
         )
@@ -83,6 +85,7 @@ def read_queue_counts(admin: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueu
     child_names = {
         items_path: reply_if_readable(reply, admin.deadline) or [] for items_path, reply in listings
     }
+    # In version 2, a child of ``items`` is a priority's directory, unless it has the name of an item of version 1.
     priority_paths = {
         items_path: [f"{items_path}/{name}" for name in child_names[items_path] if not parse_old(name)]
         for items_path in child_names
@@ -106,6 +109,7 @@ def read_queue_counts(admin: ZkAdmin, paths: Iterable[str]) -> Iterator[WorkQueu
         if version == 1:
             yield WorkQueueCounts(path, counts.get(items_path), None, counts.get(dead_path))
         elif version == 2:
+            # `counts` lacks the znodes that this client may not read.
             is_known = counts.keys() >= {items_path, *priority_paths[items_path]}
             unconverted_count = len(child_names[items_path]) - len(priority_paths[items_path])
             size = (
@@ -127,6 +131,7 @@ def _count_children(admin: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
     counts = {}
     for path, reply in read_each(admin.client, get_data, paths, are_small=True):
         try:
+            # The reply is the znode's data and its stat.
             counts[path] = reply_of(reply, admin.deadline)[1].numChildren
         except NoNodeError:
             counts[path] = 0
@@ -136,6 +141,13 @@ def _count_children(admin: ZkAdmin, paths: Iterable[str]) -> dict[str, int]:
 
 
 def queues_view(backlogs: Iterable[WorkQueueCounts], root: str) -> View:
+    """
+    Return the view that `admin.show` prints, as a table or as JSON.
+
+    A row has its cells by heading, and its JSON object. A column's kind says how a cell is cut if the table is too
+    wide: a `PATH` keeps its end, and a `WHOLE` cell is never cut.
+    """
+
     def make_row(counts: WorkQueueCounts) -> ViewRow:
         cells = {
             "QUEUE": path_text(counts.path),

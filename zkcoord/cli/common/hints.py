@@ -55,6 +55,7 @@ def with_cli_hints(text: str) -> str:
     """Return a message of the library with options in place of Python arguments. Paths in it are not changed."""
     for phrase, replacement in PHRASES.items():
         if phrase in text:
+            # The pattern tries a path first, so that a phrase inside a path is consumed with that path.
             text = re.sub(f"{_PATH}|{re.escape(phrase)}", partial(_unless_path, replacement), text)
     return re.sub(f"{_PATH}|{_ARGUMENT}", lambda match: match["path"] or _as_option(match), text)
 
@@ -75,6 +76,7 @@ def print_error(error: BaseException, store_option: str = "--hosts") -> None:
 
     `store_option` is the option or variable with which the user named the store.
     """
+    # A `structured_sink` gets the messages in place of stderr, under ``zkcoord cron --log-format json``.
     is_terminal = stderr.structured_sink is None and sys.stderr.isatty()
     text = with_cli_hints(_error_as_lines(error)) if is_terminal else explain_for_cli(error)
     stderr.say(_URL_ERROR_START.sub(store_option, text))
@@ -91,6 +93,7 @@ def _error_as_lines(error: BaseException) -> str:
 
 def _as_option(argument: re.Match[str]) -> str:
     """Return the option for a match of `_ARGUMENT`, followed by a space if the message gives it a value."""
+    # "next" is the character after the "=". It is empty before a space or the end, and "" is in every string.
     has_value = argument["next"] not in ",;:.)"
     option = f"--{argument['name'].replace('_', '-')}"
     return f"{option} " if has_value else option

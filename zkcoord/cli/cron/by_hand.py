@@ -57,24 +57,31 @@ def _last_due(schedule: str) -> Slot:
     table = timetable_of(schedule)
     now = clock.wall()
     assert table is not None, "the crontab was checked"
+    # `planned_times_around` returns the last planned time and the next. `asked` is when this host asks for the slot.
     return replace(planned_slot(schedule, table.planned_times_around(now)[0]), asked=now)
 
 
 class _RunByHand(SlotRun):
-    """A run of a slot that leaves the job's stored schedule as it is, and always says why it has run nothing."""
+    """
+    A run of a slot that leaves the job's stored schedule as it is, and says if the slot has ended or the job is paused.
+
+    `SlotRun` waits for the job's lock, and runs the command unless another host has done so. It calls the methods that
+    are overridden here.
+    """
 
     def exit_code(self) -> int:
         """Run the slot, and return the exit code. Raises `ConfigError` if the job is stored with another schedule."""
         try:
             return super().exit_code()
         except ConfigError as error:
-            # The usual hint of this error would change the job's schedule for all hosts.
+            # The usual hint of this error recommends a command that would change the job's schedule for all hosts.
             if is_schedule_mismatch(error, self.job.path):
                 raise self._schedule_mismatch_error(self._retry_until_reply(self._read_history)) from None
             raise
 
     def request_slot(self, again: bool) -> SlotProgress:
         """Record that the slot is due, and return its progress. The first call adopts the stored schedule's text."""
+        # This `again` is not the option ``--again``. It is True for each request of this run after the first.
         if not again:
             self._use_stored_spelling(self._retry_until_reply(self._read_history))
         return super().request_slot(again)
@@ -85,6 +92,11 @@ class _RunByHand(SlotRun):
             super().report_not_run(text, result)
 
     def _say_already_ended(self, text: str) -> None:
+        """
+        Say that the slot had already ended, which `SlotRun` does only if it reports progress.
+
+        `has_worked` says whether this run has made an attempt of its own before.
+        """
         self.output.say(f"{'no further attempt' if self.has_worked else 'not run'} here: {text}")
 
     def _say_failed(self, text: str) -> None:
@@ -107,6 +119,7 @@ class _RunByHand(SlotRun):
         if history.plan and self.slot.plan and has_schedule_of(self.slot, history):
             plan = self.slot.plan
             if not is_same_zone(plan.zone, history.plan.zone):
+                # `offset_s` is the offset from UTC of the zone that is replaced here, so it is dropped.
                 plan = replace(plan, zone=history.plan.zone, offset_s=None)
             self.slot = replace(self.slot, schedule=history.schedule, plan=plan)
 
@@ -115,6 +128,7 @@ class _RunByHand(SlotRun):
         table = parse_schedule(self.slot.text)
         zone = history.plan and history.plan.zone
         hint = "use the crontab and the time zone that the job's hosts have"
+        # The schedule has the stored text, and its times depend on this host's zone. So only the zone differs.
         if zone and table and table.is_local and table.text == history.schedule:
             hint = f"its line has no CRON_TZ, so run this command with TZ={shell_word(zone)}"
         stored_schedule = printable(schedule_text(history.schedule, history.plan))

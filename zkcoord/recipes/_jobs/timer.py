@@ -81,6 +81,8 @@ class JobTimer:
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
         self._inbox: deque[Callable[[], None]] = deque()  # calls that workers have posted to the ticker
+        # The throttle admits only a few starts that still wait for their store's first reply. `mark_replied` makes
+        # room for the next one, so it is also called for a start that has ended or was dropped.
         self._throttle: StartThrottle[_PendingStart] = StartThrottle()
         self._polls: list[tuple[float, int, _JobState]] = []  # a heap, by `poll_at`
         self._poll_numbers = count()  # breaks ties in that heap
@@ -154,6 +156,7 @@ class JobTimer:
 
     def _calling_workers(self) -> list[Any]:
         """Return the workers that the caller cannot wait for: itself and, in a hook, the worker of its job."""
+        # A hook is a user's callback of a job. If it has a thread of its own, this is the worker that waits for it.
         hook_worker = hook_caller.get()
         return [current()] if hook_worker is None else [current(), hook_worker]
 
@@ -200,8 +203,10 @@ class JobTimer:
         state = start.state
         self._name_worker(f"zkcoord-schedule {state.timer_job.job.path}")
         try:
+            # If the job is new, its first run is the first planned time after the moment that is passed here.
             result = state.schedule_sync.poll(clock.wall() if state.was_polled else self._started_at)
         except Exception as error:
+            # Under gevent, the error may be a signal handler's. This passes such an error on to the main greenlet.
             signals.forward_to_main_greenlet(error)
             self._post(self._on_poll_failed, start, error)
         else:
@@ -226,6 +231,8 @@ class JobTimer:
         for state in self._states:
             self._queue_poll(state)
         while True:
+            # An event stays set, so each round needs a new one. It is in place before the inbox is read, so that no
+            # post is missed.
             wakeup = OneShotEvent()
             self._wakeup = wakeup
             while self._inbox and not self._stopped.is_set():
@@ -274,6 +281,8 @@ class JobTimer:
         """Queue a run for each job whose planned time has come, and warn of the times that have passed unnoticed."""
         # Compute each schedule's slot only once, because thousands of jobs may share the schedule.
         slots: dict[str, Slot] = {}
+        # `expected` is the time that the ticker has waited for, `planned` the newest time that has come, and
+        # `following` the next one. If the first two differ, the times before `planned` get only a warning.
         for job_index, expected, planned, following in agenda.due(clock.wall()):
             state = self._states[job_index]
             state.timer_job.warn_times_left_out(state.timer_job.timetable, expected, planned, _STALLED_REASON)
@@ -332,6 +341,7 @@ class JobTimer:
             state.run_queued_at = None
             self._throttle.mark_replied(start, clock.now())
             return
+        # The time in the throttle's queue does not make the slot late.
         pending_run.add_queue_delay(state.run_queued_at, clock.now())
         if len(state.hung) < MAX_HUNG_CALLS:
             run = SlotParticipation(
@@ -376,6 +386,7 @@ class JobTimer:
         """
         state = start.state
         self._throttle.mark_replied(start, clock.now())
+        # This is a hung run that the job has gone on without.
         if run is not state.run:
             state.hung.remove(run)
             name = run.pending_run.slot.name
@@ -386,6 +397,7 @@ class JobTimer:
         state.run = None
         if run.has_other_schedule:
             state.may_run = False
+            # A newer slot that already waits replaces the refused one. A refused retry is dropped.
             if state.due is None and not run.pending_run.is_retry:
                 state.due = run.pending_run
             self._queue_poll(state)
@@ -403,6 +415,7 @@ class JobTimer:
             if not run.is_hung:
                 self._next_hung_at = min(self._next_hung_at, run.hung_at)
                 continue
+            # The run begins no further attempt, but its call goes on.
             run.cancel()
             state.hung.append(run)
             state.run = None
@@ -524,20 +537,27 @@ class JobTimer:
         timer_job = state.timer_job
         now = clock.wall()
         missed, state.left_to_others = state.left_to_others, None
+        # The slot that this timer left to the former hosts is caught up if its successor is not due yet, and those
+        # hosts were gone at its time or have left its period without a run. `asked` is its planned time.
         if missed and former.should_catch_up(missed.slot.asked, missed.next_planned_at, result.history, now):
             state.due = state.due or missed
         if state.due is None:
             self._catch_up(state, result.history, now)
+        # `replaced_history` is the job's history before the change. It is set only if this timer made the change.
         if result.replaced_history and (former_timetable := stored_timetable(result.replaced_history)):
             newest, following = former_timetable.planned_times_around(now)
             is_shared_time = newest == timer_job.timetable.planned_times_around(now)[0]
             reason = "the schedule has changed before any host has caught up"
+            # The warning leaves out the time that is passed as its end. So it covers the former schedule's newest
+            # time, unless that is also the newest time of this timer's schedule.
             timer_job.warn_times_left_out(
                 former_timetable,
                 first_missed_time(former_timetable, result.replaced_history),
                 newest if is_shared_time else following,
                 reason,
             )
+        # A slot of the former schedule is retried only if the job's work does not depend on the planned time, and
+        # only within `catch_up_s`, the limit on how late a slot may begin (None = no such limit).
         slot = result.unfinished_slot if timer_job.can_run_any_slot else None
         if slot and (timer_job.catch_up_s is None or now <= slot.asked + timer_job.catch_up_s):
             state.retry = PendingRun(
@@ -554,12 +574,15 @@ class JobTimer:
         timer_job = state.timer_job
         planned, following = timer_job.timetable.planned_times_around(moment)
         slot = planned_slot(timer_job.schedule, planned)
+        # No run is needed if the slot is done or skipped, or its time had passed before the job was first stored.
         if not needs_catch_up(slot, history):
             return
         reason = "no host has run the job then, and only the newest missed run is caught up"
         timer_job.warn_times_left_out(
             timer_job.timetable, first_missed_time(timer_job.timetable, history), planned, reason
         )
+        # `catch_up_s` limits how late a slot may begin. A slot that is too late gets a warning, unless it has had
+        # an attempt.
         if timer_job.catch_up_s is not None and moment > planned + timer_job.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
                 timer_job.warn_too_late(slot)

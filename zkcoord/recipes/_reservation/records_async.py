@@ -1,9 +1,10 @@
 """
-Reads and renews the places of a reservation, without waiting in its queue. `UniqueTask` and the command use this,
-too.
+Reads and renews the places of a reservation, without waiting in its queue. `UniqueTask` and the command line use
+this, too.
 
-A reservation has a limited number of *places*. A place belongs to a name, its *holder*, and is stored as a *record*
-with a lifetime, the *ttl*, and a fencing *token*. A *pause* is a record that lets nobody get a new place.
+A *reservation* is like a semaphore that is held by names instead of processes. It has a limited number of *places*.
+A place belongs to a name, its *holder*, and is stored as a *record* with a lifetime, the *ttl*, and a fencing
+*token*. A *pause* is a record that lets nobody get a new place.
 """
 
 from datetime import timedelta
@@ -45,9 +46,11 @@ class AsyncReservationRecords:
         deadline = request_deadline(timeout, store.request_timeout_s)
         while True:
             try:
+                # "show" is the purpose of the read. It also works with credentials that may only read.
                 return unexpired_places(await store.read_records("show", deadline))
             except ConnectionLostError as error:
                 tries += 1
+                # This sleeps before the retry, and raises the error once the deadline is over.
                 await wait_out_async(error, tries, timeout=deadline)
 
     async def add_first_place(
@@ -62,14 +65,19 @@ class AsyncReservationRecords:
         Returns:
             The pauses and places, including a new one; and the new place, or None if none was added.
         """
+        # The store inserts the new token between these two parts of the place's data.
         head, tail = data_around_token(self._path, check_ttl_ms(ttl), check_holder(holder))
         store = reservation_store_for_async(self._client, self._path)
         deadline = request_deadline(timeout, store.request_timeout_s)
+        # The reply is None if the store cannot do this. Otherwise it has the records after the request, and the
+        # path of the new place, or "" if none was added.
         if (reply := await store.add_first_place(head, tail, deadline)) is None:
+            # `positive` returns the seconds left, but never 0, which would mean one attempt.
             return await self.read_unexpired(deadline.positive()), None
         snapshot, added_path = reply
         if not added_path:
             return unexpired_places(snapshot), None
+        # Now and then, this deletes the expired places of nearby reservations.
         await sweep_sometimes_async(store, timeout)
         return unexpired_places(snapshot), place_of(added_path, snapshot.records[added_path], snapshot.now_ms)
 
@@ -104,11 +112,14 @@ class AsyncReservationRecords:
         tries = 0
         store = reservation_store_for_async(self._client, self._path)
         deadline = request_deadline(timeout, store.request_timeout_s)
+        # For each ``atomic`` block around the caller, the places that its end releases, by their `key`.
         releases_by_block = await deferred_releases_async()
-        # The server's time of this call's first read, once a write has conflicted.
+        # The server's time of this call's first read, once a write has conflicted. Until then, no write of another
+        # caller counts as this renewal.
         began_ms = inf
         while True:
             try:
+                # In the first round, `seen` stands in for a read. Its server's time is 0, which means unknown.
                 snapshot = (
                     RecordsSnapshot({seen.path: seen.stored}, 0)
                     if seen
@@ -130,9 +141,12 @@ class AsyncReservationRecords:
                     **extra_fields,
                 )
                 is_renewed = own_place.stored.data == data and own_place.stored.changed_ms >= began_ms
+                # `put` writes only if the record is still as it was read, and returns whether it has written.
                 if is_renewed or await store.put(own_place.path, own_place.stored, data, deadline):
                     return own_place.token
-                if snapshot.now_ms or not ttl_ms:  # a time of 0 is unknown, which matters only with a ttl
+                # With a ttl, an unknown time of 0 must not be used: an old write would count as this renewal.
+                # Without a ttl, the place never expires, so a write of any age will do.
+                if snapshot.now_ms or not ttl_ms:
                     began_ms = min(began_ms, snapshot.now_ms)
             except ConnectionLostError as error:
                 tries += 1

@@ -1,8 +1,9 @@
 """
 Notices that a transaction of SQLAlchemy is no longer used, so that its locks can be released.
 
-A transaction that has written under a lock keeps it until the commit or rollback. But after an error under the lock, it
-may be that nobody ever ends the session.
+A transaction that has written under a lock *keeps* that lock until the commit or rollback, even if the program has
+released it. But after an error under the lock, it may be that nobody ever ends SQLAlchemy's session. The timers here
+last `waits.MAX_WAIT_S`, which is also the default limit of a wait that such a lock may block.
 """
 
 import threading
@@ -90,5 +91,5 @@ class IdleMonitor:
 
 
 def _start_thread(wait: Callable[[], object]) -> bool:
-    """Run `wait` on a new daemon thread. Return whether the thread has started."""
+    """Run `wait` on a new daemon thread. Return False if it cannot start because the process is exiting."""
     return process.start(threading.Thread(target=wait, name="zkcoord-idle-session", daemon=True))

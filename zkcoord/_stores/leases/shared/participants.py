@@ -93,6 +93,7 @@ def demand_of(rule: Rule) -> str:
     """Return the `Participant.demand` of a member with this rule: a number of permits, "w" or "r"."""
     if rule.weight:
         return str(rule.weight)
+    # Writers wait for their own kind, and readers do not.
     return "w" if rule.marker in rule.blockers else "r"
 
 
@@ -167,6 +168,7 @@ class Participants:
             header, _, entries = snapshot.text.removesuffix(PARTICIPANTS_END).rpartition(_MEMBERS_FIELD)
             try:
                 limit, is_kept = _parse_header(header)
+                # Each entry ends in ";", so the last part is empty.
                 self.members = [*map(_parse_entry, entries.split(";")[:-1])]
             except ValueError, KeyError:
                 return
@@ -204,7 +206,7 @@ class Participants:
 
     def would_grant(self, demand: str, ignored_owner: str = "") -> bool:
         """Return whether a new member would be granted at once, ignoring the member `ignored_owner`."""
-        newcomer = Participant("", demand, JOINED, 0, 0, 0)
+        newcomer = Participant("", demand, JOINED, 0, 0, 0)  # only its demand matters
         others = [member for member in self.members if member.owner != ignored_owner]
         return newcomer in granted_participants([*others, newcomer], self.limit)
 
@@ -236,12 +238,15 @@ class Participants:
         for member in self.members:
             if int(member.expires_at_us) <= cutoff_us and member.owner != except_owner:
                 expired.append(member)
+            # This waiter stays. The members behind it are therefore removed only after their grace period.
             elif member.owner not in holders:
                 cutoff_us = now_us - _EXPIRED_WAITER_GRACE_US
         return expired
 
     def conflict_error(self, rule: Rule) -> ZkCoordError | None:
         """Return an error if the path has another kind of lock than `rule` needs, or an unknown format."""
+        # Unlike a member's `owner`, this says what is at the path: a participant list, a reservation (a recipe whose
+        # places belong to names), the holder of a plain lock, whose data is then `text`, or nothing ("").
         owner = self.snapshot.owner
         text = self.snapshot.text
         if owner == RESERVED_OWNER:
@@ -253,6 +258,7 @@ class Participants:
             )
         if owner and not self.is_readable:
             return QueueConflictError(self.path, (), "a list of holders in an unknown format", is_newer=True)
+        # The path has a semaphore and the rule is that of a read/write lock, or the reverse.
         if owner and bool(self.limit) != bool(rule.weight):
             return wrong_kind_error(self.path, SEMAPHORE if self.limit else READ_WRITE)
         return None
@@ -285,6 +291,7 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
     `seen` is the list from the last reply, in which the member would have been granted; None before the first reply.
     """
     if not rule.weight:
+        # The arguments are the cost of each string, and the largest sum that is allowed.
         condition = CapacityCondition({";" if demand_of(rule) == "w" else " w ": 1}, int(is_upgrade))
     else:
         limit = rule.limit or (seen and seen.limit) or 0
@@ -295,8 +302,8 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
             for state in (JOINED, HOLDS, BROKEN)
         }
         condition = CapacityCondition({";": limit, **costs}, limit - rule.weight)
-    # The condition is too strict if there are more weights than it covers, or if the list begins with a path
-    # that contains ";". If even `seen` fails it, join without a condition.
+    # The condition is too strict if there are more weights than it covers, or if SQL has added the lock's path
+    # to the header, and that path contains ";". If even `seen` fails the condition, join without one.
     return (
         ANY_CAPACITY
         if seen and seen.is_readable and not condition.is_met_by(seen.snapshot.text)
@@ -315,6 +322,7 @@ def _parse_header(header: str) -> tuple[int | None, bool]:
         return None, False
     if _SEMAPHORE_FIELDS not in header:
         raise ValueError(header)
+    # Complete the header to an empty list, which is valid JSON.
     fields = json.loads(header + _MEMBERS_FIELD + PARTICIPANTS_END)
     return int(fields["permits"]), bool(fields["kept"])
 

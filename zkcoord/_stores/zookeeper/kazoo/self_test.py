@@ -38,6 +38,8 @@ def run_self_test() -> None:
     client_end, server_end = socket.socketpair()
     with client_end, server_end:
         server_end.settimeout(_TIMEOUT_S)
+        # This is zkcoord's subclass of kazoo's handler. kazoo asks its handler for each socket, and gets the pair's
+        # end.
         handler: Any = OwnedClientHandler(_TIMEOUT_S)
         handler.create_connection = lambda *_, **__: client_end
         silent_logger = logging.Logger("rehearsal", logging.CRITICAL + 1)
@@ -71,17 +73,20 @@ def _act_as_server(client: Any, server: socket.socket) -> None:
     _expect("_queue, _pending", type(client._queue) is type(client._pending) is deque)
     _expect("_data_watchers, _child_watchers", client._data_watchers == client._child_watchers == {})
     client.start_async()
+    # Discard the client's request to connect.
     _receive(server)
     # The reply to the handshake: protocol version, timeout, session id, the password's length and bytes, and read-only.
     _send(server, struct.pack(">iiqi16s?", 0, _GRANTED_TIMEOUT_S * 1000, _SESSION_ID, 16, b"", False))
     # kazoo's read timeout is two thirds of the granted session timeout. All of zkcoord's deadlines are derived from it,
-    # as `_connect` returns it in milliseconds, or as `_send_request` receives it in seconds.
+    # as `_connect` returns it in milliseconds, or as `_send_request` receives it in seconds. It is the first item of
+    # that result (``[1][0]`` of a recorded call), and the first of those arguments (``[0][0]``).
     _expect("_connect", math.isclose(_next_item(connect_calls)[1][0] * 1.5 / 1000, _GRANTED_TIMEOUT_S))
     _expect("_session_id", client._session_id == _SESSION_ID)
     _expect("_live, _stopped", private.is_live(client) and not private.is_stopped(client))
     _expect("_connection_routine", client._connection._connection_routine in threading.enumerate())
 
     replies: SimpleQueue[object] = SimpleQueue()
+    # These two stand in for kazoo's request and its future. The request decodes a reply to its raw body.
     request = SimpleNamespace(
         type=_GET_DATA, serialize=lambda: b"?", deserialize=lambda data, offset: data[offset:]
     )
@@ -93,6 +98,7 @@ def _act_as_server(client: Any, server: socket.socket) -> None:
     for _ in range(2):
         xid = int.from_bytes(_receive(server)[:4])
         _expect("_send_request", math.isclose(_next_item(send_calls)[0][0] * 1.5, _GRANTED_TIMEOUT_S))
+        # An entry of `_pending` begins with the request that waits for its reply.
         _expect("_pending", client._pending[0][0] is request)
         # The reply: xid, zxid and error code, and then the body.
         _send(server, struct.pack(">iqi", xid, 1, 0) + b"!")

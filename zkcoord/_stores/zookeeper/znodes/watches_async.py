@@ -39,6 +39,7 @@ class AsyncWatches:
         """Return the znodes at these paths, with None for each that does not exist, and watch those that exist."""
         self._paths.update(paths)
         read = partial(KazooClient.get_async, watch=KazooWatcher(self._wake))
+        # `read_all` sends the reads together, and retries until the deadline. A missing znode's reply is None.
         replies = await read_all([(path, read) for path in paths], self._coordinator, self._deadline)
         return [None if reply is None else znode_from_reply(reply) for reply in replies]
 
@@ -59,6 +60,7 @@ class AsyncWatches:
         Return whether that has happened. If so, the caller should read again.
         """
         if has_changed := await self._changed.wait_until(self._deadline.within(timeout_s).at):
+            # An event stays set, so the next wait needs a new one.
             self._changed = OneShotEvent()
         return has_changed
 
@@ -66,6 +68,7 @@ class AsyncWatches:
         """Remove the watches in the background."""
         if self._pid == os.getpid():  # in a forked child, they are the parent's
             self._coordinator.client.remove_listener(self._wake)
+            # Watchers with the same callback are equal, so this new one matches all that the reads have set.
             remove_later(self._coordinator.client, KazooWatcher(self._wake), self._paths)
 
     def _wake(self, state: object = None) -> None:
