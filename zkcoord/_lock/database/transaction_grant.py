@@ -3,6 +3,11 @@
 
 A *grant* is the object that acquiring a lock returns. All grants of one owner on one lock share a *hold*, which is the
 lock as the store knows it.
+
+An *owner* is whoever holds a lock, such as a thread or a task. A hold counts its grants, and ends with the last. Each
+counted grant has a *hold ref*, a list with the hold in it, which its release empties. A transaction can *keep* a lock
+after the grant's release, until the transaction ends. It then has a hold ref of its own, which it can release through
+`_blocking_grant`.
 """
 
 from typing import Any, Protocol

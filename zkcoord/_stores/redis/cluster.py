@@ -131,7 +131,9 @@ class ClusterConnection:
         # The node of `first`, which gets the commands for slots whose node is unknown.
         self._default_node = address
         own_id = self._cluster_command("MYID")
-        # Learn all nodes now, for the time when this node is gone.
+        # Learn all nodes now, for the time when this node is gone. Each row of the reply has a first and a last slot,
+        # and then the master and its replicas, each as host, port, id and more. An empty host means that of the
+        # replying node.
         for _, _, *servers in self._cluster_command("SLOTS") or ():
             for host, port, *node_details in servers:
                 node_address = nodes.add(host.decode() if host else first.host, port)
@@ -191,6 +193,7 @@ class ClusterConnection:
         address = nodes.owners.get(slot)
         is_migrating = False
         if slot not in nodes.owners or address in nodes.suspects:
+            # Without a usable node for the slot, ask another one, which redirects the command if it lacks the slot.
             address = nodes.preferred_node() if self._default_node in nodes.suspects else self._default_node
         for _ in range(_MAX_HOPS):
             try:
@@ -202,8 +205,11 @@ class ClusterConnection:
                     if is_migrating:
                         node.send_command("ASKING")
                         node.read_response()
-                    node.zkcoord_has_one_command = is_migrating  # ASKING covers only the next command
+                    # ASKING covers only the next command. With this flag, `ask` sends a script's text at once, without
+                    # trying its hash first.
+                    node.zkcoord_has_one_command = is_migrating
                     skips_batch = is_migrating or address in nodes.suspects or not may_share
+                    # If this is set, `ask` hands its command to the batch, which sends it through `send_batch`.
                     node.zkcoord_batch = None if skips_batch else self.zkcoord_batch
                     reply = ask(node)
                 if not is_migrating:

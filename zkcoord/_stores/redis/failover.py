@@ -46,6 +46,7 @@ class MasterWatch:
         self._master = connection.host, connection.port
         pool = connection.connection_pool
         self._discover = partial(pool.sentinel_manager.discover_master, pool.service_name)
+        # Through this attribute, the code that sends commands calls `check` before it uses the connection.
         connection.zkcoord_watch = self
 
     def check(self, connection: Any) -> None:
@@ -63,6 +64,7 @@ class MasterWatch:
         """Start a lookup unless the last one is fresh, and wait briefly for it. The renewal has `allowed_s`."""
         if clock.now() >= self._lookup_started_at + _FRESH_S:
             self._start_lookup()
+        # The wait counts from the start of the lookup, so a lookup that hangs does not delay each renewal anew.
         self._lookup_done.wait(
             self._lookup_started_at + min(_MAX_WAIT_S, allowed_s * _MAX_WAIT_SHARE) - clock.now()
         )
@@ -76,6 +78,7 @@ class MasterWatch:
             is_started = False
             try:
                 with suppress(RuntimeError):  # the system has no thread left
+                    # `run` returns False if the process is exiting, and no thread will run the lookup.
                     is_started = self._thread.run(partial(self._look_up, answered))
             finally:
                 if not is_started:

@@ -1,6 +1,8 @@
 """
 `zkcoord history`: shows locks that were broken, revoked or lost. It changes nothing.
 
+To *break* a lock is to take it from its holder. To *revoke* it is to ask the holder to release it.
+
 Each *event* is a JSON object in a znode below ``history`` in zkcoord's state directory (``ZKCOORD_STATE``). It
 describes up to three processes, each with fields such as ``host``, ``pid``, ``user`` and ``label``: the lock's
 ``holder``, the process that caused the event (``by``), and the *successor* that got the lock next (``taken_over_by``).
@@ -48,10 +50,13 @@ def history(settings: CliSettings, root: str) -> None:
     different ACLs each need their own ZKCOORD_STATE. Locks and jobs do not depend on this data.
     """
     with open_zk_admin(settings) as admin:
+        # `show` prints the rows, and then reports on stderr the paths that `read_events` has added to `unreadable`.
         admin.show(history_view(read_events(admin.client, root, admin.deadline, admin.unreadable), root))
 
 
 def history_view(events: Iterable[ViewRow], root: str) -> View:
+    # `columns` are those of the table for people. A column's kind says how a cell is cut, and its priority which
+    # columns stay in a narrow terminal. `plain_columns` are the fields of the plain output, which scripts read.
     return View(
         title=f"history of the locks under {path_text(root)}",
         columns=(
@@ -87,6 +92,7 @@ def read_events(
     `ConfigError` is raised.
     """
     directory = f"{state_path()}/history"
+    # The server answers in order, so the listing sees all that was committed before this sync.
     client.sync_async(directory)
     try:
         names = reply_of(client.get_children_async(directory), deadline)
@@ -94,15 +100,16 @@ def read_events(
         return
     except NoAuthError as error:
         raise ConfigError(f"these credentials may not read {directory}: add --auth") from error
+    # The names end in sequence numbers, so this puts the newest first.
     paths = [f"{directory}/{name}" for name in sorted(names, reverse=True)]
     seen: set[bytes] = set()
-    for name, reply in read_each(client, get_data, paths):
+    for event_path, reply in read_each(client, get_data, paths):
         try:
             data, _ = reply_of(reply, deadline)
         except NoNodeError:  # the oldest events are deleted when new ones arrive
             continue
         except NoAuthError:
-            unreadable.append(name)
+            unreadable.append(event_path)
             continue
         if data in seen:  # its writer has stored it again after a lost reply
             continue
@@ -136,10 +143,14 @@ def event_row(path: str, fields: dict[str, object]) -> ViewRow:
         "taken_over_by": _process_text(successor),
         "token": token if isinstance(token, int) else None,
     }
+    # `data` is the row in JSON, and `cells` the row in plain output, by heading. A table shows `cells` too, except
+    # where `table_cells` has the heading.
     cells = {name.replace("_", " ").upper(): value for name, value in data.items()}
     cells |= {"WHEN": views.since_text(event_time), "LOCK": path_text(path)}
     # Within one process, only the label tells a successor from the holder.
     successor_label = text_of(successor.get("label")) if is_same_process else None
+    # A revoke is stored as "asked back". Without a host, a process's own cell shows its label or user, so LABEL and
+    # USER stay empty.
     table_cells = {
         "WHAT": "revoke" if data["what"] == "asked back" else data["what"],
         "HOLDER": _process_cell(holder),
@@ -150,6 +161,7 @@ def event_row(path: str, fields: dict[str, object]) -> ViewRow:
         else _process_cell(initiator),  # a holder reports its own loss
         "TAKEN OVER BY": successor_label or _process_cell(successor),
     }
+    # The last argument is WHEN without year and seconds, for a table that is too wide.
     return ViewRow(cells, data, table_cells, views.short_times(cells, "WHEN"))
 
 

@@ -1,7 +1,8 @@
 """
 Opens the `BaseAdmin` through which a command inspects its store: ZooKeeper, or else Redis or a database.
 
-On ZooKeeper, the code for the other stores is not loaded.
+An *admin* has a command's connection and deadline, reads the store, and prints the results. `ZkAdmin` is the one for
+ZooKeeper, and `LeaseAdmin` the one for the other stores. On ZooKeeper, the code for the other stores is not loaded.
 """
 
 from collections.abc import Iterator
@@ -32,6 +33,7 @@ def open_for_reading(
         with open_zk_admin(settings) as admin:
             yield admin
         return
+    # `before_output` is a function that cancels the message about a slow wait.
     with (
         reporting_slow_wait(settings) as before_output,
         closing(
@@ -44,6 +46,7 @@ def open_for_reading(
         ) as lease_admin,
     ):
         lease_admin.connect()
+        # If the time runs out although the server replies, this makes the error advise a longer ``--timeout``.
         with lease_admin.explaining_timeout():
             yield lease_admin
 
@@ -77,5 +80,6 @@ def open_for_monitoring(settings: CliSettings, session_s: float) -> Iterator[Bas
             admin.count_requests()
             yield admin
         return
+    # A `LeaseAdmin` always counts its requests.
     with closing(LeaseAdmin(settings, make_server(settings))) as lease_admin:
         yield lease_admin

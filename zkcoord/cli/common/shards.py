@@ -3,6 +3,9 @@ Finds out which shards of a partitioner have an owner.
 
 A *partitioner* divides some work into a fixed number of *shards*. A process *owns* a shard by holding its lock. A shard
 without an owner has no lock in the store, so no listing of locks shows it.
+
+The processes are the partitioner's *members*. Its *record* is a JSON object in the store, which names the kind of
+recipe that has written it, and the number of shards.
 """
 
 from collections.abc import Iterable
@@ -60,11 +63,14 @@ def read_shard_ownerships(admin: BaseAdmin, paths: Iterable[str]) -> list[ShardO
     """Return the state of each path that is a partitioner, sorted by path. Other paths are skipped."""
     counts: dict[str, int] = {}
     with suppress(ConfigError):  # a user of plain locks may have no access to records
+        # `read_records` takes the paths of records by the lock to which they belong, and leaves out those that do not
+        # exist. A partitioner's record is at its own path, and belongs to the lock at `job_lock_path`.
         for path, data in admin.read_records({job_lock_path(path): [path] for path in paths}).items():
             count = (json_object(data) or {}).get("shards")
             if recipe_of(data) == "partitioner" and isinstance(count, int) and 0 < count <= MAX_SHARDS:
                 counts[path] = count
     shards = {path: shard_paths(path, counts[path]) for path in sorted(counts)}
+    # A shard counts as owned if its lock has a holder or a waiter.
     owned = admin.locks_in_use([*lock_paths for lock_paths in shards.values()])
     return [
         ShardOwnership(path, len(lock_paths), tuple(shard for shard in lock_paths if shard not in owned))

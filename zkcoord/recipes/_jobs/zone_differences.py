@@ -3,7 +3,9 @@ Runs each time of a schedule once on hosts that read one time zone differently. 
 
 A *slot* is the run of a job at one planned time, its `due`. Its `asked` is when this host started the job.
 The job's stored *plan* names the newest slot that any host has reached, and its *history* has the last few
-runs. A *forced* start repeats a slot on purpose.
+runs. A *forced* start repeats a slot on purpose. A plan has the `due` and `asked` of its slot, and in `next_at`
+the time of the next run. ``slot.plan`` is the plan that the job would have once it has reached that slot. A
+*timetable* is a parsed schedule, which gives the planned times in a zone, or at a fixed `offset_s` from UTC.
 
 A zone's name has several *readings*, that is, offsets from UTC, if /etc/localtime is mounted, which in most
 images replaces the file of Etc/UTC, or if the hosts' tzdata differ. To refuse such a host could stop a whole
@@ -62,20 +64,24 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
     if (other_reading := _other_reading(slot, history)) is None:
         return None  # case 1
     other_timetable, ahead_s = other_reading
-    # A start that is late for its own slot may be an early one for the job's next.
+    # A start may come up to `MAX_EARLY_START_S` before its time. So a start that is late for its own slot by more than
+    # that may be an early one for the plan's next run. `meant_for` is the latest time that the start may be meant for.
     meant_for = slot.asked + MAX_EARLY_START_S if slot.asked > slot.due + MAX_EARLY_START_S else slot.due
     if meant_for >= plan.next_at:
         return None  # case 2
     if _is_planned(other_timetable, slot.due):
         return None  # case 3: a moment that both readings plan is one slot
     due_there = slot.due - ahead_s
+    # The plan's host has reached our time if its slot is not before ours on the wall clock. It also has if it asked for
+    # its slot after our moment, or so shortly before it that this was an early start.
     is_reached = slot.due <= max(plan.due + ahead_s, plan.asked + MAX_EARLY_START_S)
     if (
         min(run.asked for run in history.runs) < due_there < plan.due
         and not slot.is_forced
         and _is_planned(other_timetable, due_there)
     ):
-        # Case 4: the record under the other host's name decides.
+        # Case 4: the record under the other host's name decides. Here and in case 5, `due` is no longer the time for
+        # which this start was planned, so `is_exact` is False.
         return replace(
             slot, name=other_timetable.slot_name(due_there), due=due_there, plan=plan, is_exact=False
         )
@@ -98,13 +104,19 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     if other_timetable is not None and ahead_s > 0:
         last, following = other_timetable.planned_times_around(slot.due)
         if last == slot.due:
+            # `gap_s` is the time from `due` to our next slot. Expect the next run by the other reading instead, and
+            # move `overdue_at`, when that run counts as missed, with it.
             shift_s = following - (slot.due + slot.gap_s)
             next_at = plan.next_at + shift_s
             overdue_at = plan.overdue_at + shift_s
             plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_timetable.offset_s)
-    if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):  # Mounted hosts of 1.5.4 refuse the other name.
+    # Keep the stored name of the zone in two cases. Hosts with zkcoord 1.5.4 and a mounted /etc/localtime refuse "UTC"
+    # in place of "Etc/UTC".
+    if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):
         plan = replace(plan, zone="Etc/UTC")
-    elif is_mounted_as(history.plan.zone, plan.zone):  # Hosts without the mount would take our name for UTC.
+    # Our zone has a name of UTC, but a mount has given it the offsets of the stored zone. Hosts without the mount would
+    # take our name for UTC.
+    elif is_mounted_as(history.plan.zone, plan.zone):
         plan = replace(plan, zone=history.plan.zone)
     return plan
 
@@ -120,6 +132,8 @@ def _other_reading(slot: Slot, history: JobHistory) -> tuple[Timetable, float] |
     if not (own_plan and plan and own_plan.offset_s is not None and is_same_zone(own_plan.zone, plan.zone)):
         return None
     timetable = parse_schedule(slot.schedule or "")
+    # `parse_schedule` returns None for a slot that has no schedule. Slots that are named by their date have the same
+    # names in all zones.
     if timetable is None or timetable.is_named_by_date or plan.slot == slot.name:
         return None
     timetable = replace(timetable, zone=own_plan.zone)
@@ -142,7 +156,8 @@ def _likely_offset(timetable: Timetable, plan: SchedulePlan, own_offset_s: float
     last, following = timetable.planned_times_around(plan.due)
     if last == plan.due:
         return own_offset_s
-    # Those releases read Etc/UTC from its file, even in CRON_TZ.
+    # Try two offsets. The first is that of the plan's zone by its file, since those releases read Etc/UTC from its
+    # file, even in CRON_TZ. The second moves our nearest planned time onto the plan's `due`.
     nearest = min(last, following, key=lambda time: abs(time - plan.due))
     for offset_s in (offset_at(plan.zone, plan.due), own_offset_s + nearest - plan.due):
         if abs(offset_s) < 86_400 and _is_planned(replace(timetable, offset_s=offset_s), plan.due):
@@ -152,4 +167,5 @@ def _likely_offset(timetable: Timetable, plan: SchedulePlan, own_offset_s: float
 
 def _is_planned(timetable: Timetable, moment: float) -> bool:
     """Return whether `moment` is exactly one of the planned times."""
+    # `planned_times_around` returns the last planned time up to a moment, and the first after it.
     return timetable.planned_times_around(moment)[0] == moment

@@ -51,6 +51,7 @@ class AsyncIdlePoolQueue:
     Acquires and releases the semaphore for one pool, as its workers become idle and busy.
 
     Args:
+        layout: has the work queue's path and client.
         name: shown to operators among the semaphore's holders and waiters.
         on_turn: called when the pool begins to watch.
 
@@ -61,13 +62,14 @@ class AsyncIdlePoolQueue:
     def __init__(self, layout: AsyncQueueLayout, name: str | None, on_turn: Callable[[], None]) -> None:
         self.is_watching = False
         self._path = layout.path
-        # It is below `consumers`. Directly below a deleted queue, it would make that path look like another recipe's.
+        # The semaphore is below the work queue's child `consumers`. Directly below a deleted work queue, it would
+        # make that path look like another recipe's.
         self._semaphore = AsyncZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )
         self._on_watch_start = on_turn
         self._idle_workers: set[object] = set()  # the workers that have found nothing
-        # Set when a condition of `_wait_for_pools` may have changed.
+        # Set when a condition of `_wait_for` may have changed.
         self._changed = AsyncEvent()
         # Whether a worker has claimed an item since the permit was acquired.
         self._has_item = False
@@ -163,6 +165,8 @@ class AsyncIdlePoolQueue:
         """Wait until `condition` returns True, `timeout_s` has passed, or `stop` is called. None means no timeout."""
         deadline = Deadline(timeout_s)
         while True:
+            # An event stays set, so each pass needs a new one. Make it before the check, so that no change is
+            # missed. `wait` returns False at the deadline.
             self._changed = AsyncEvent()
             if self._is_stopped or condition() or not await self._changed.wait(deadline):
                 return
@@ -174,6 +178,8 @@ class AsyncIdlePoolQueue:
 
         An outage or a closed client does not, since the workers get that error, too.
         """
+        # `is_passing_refusal` means that the server answers, but refuses requests for now, as for a quota. Such an
+        # error can be a `ConnectionLostError`, too.
         return error.is_passing_refusal or not isinstance(error, ConnectionLostError | AcquireCancelledError)
 
     def _warn(self, error: ZkCoordError) -> None:

@@ -4,6 +4,10 @@ Builds the errors for an acquire on ZooKeeper that has failed, and for other req
 Locks for threads and for asyncio share these functions. A *coordinator* has the kazoo client and its session,
 and knows the state of the connection. A *passing refusal* is a transient error of the server, such as
 overload: the same request may succeed later.
+
+`Coordinator.error_for` returns the error that fits that state: the coordinator is closed, the login is refused, no
+server answers, or a reply was only late. If it is given an error, it returns that one as long as the coordinator is
+open and the servers answer. An acquire's *spec* has the lock's paths and options.
 """
 
 from typing import assert_never
@@ -82,6 +86,7 @@ def error_for(
     """
     spec = acquire.spec
     match outcome:
+        # A non-blocking acquire has found others ahead.
         case m.Busy():
             return _busy_error(acquire, waited_s, acquire.position)
         case m.Conflicted(directory, children):
@@ -90,6 +95,7 @@ def error_for(
             return SequenceExhaustedError(directory, sequence)
         case m.BadLimit(directory, recorded):
             return bad_limit_error(directory, spec.rule, recorded)
+        # The acquire depended on the same owner's hold on the other side of a read/write lock, and that is gone.
         case m.PairedNodeGone():
             hold = acquire.paired_hold
             assert hold is not None
@@ -110,10 +116,14 @@ def error_for(
             return already_held
         case m.Stopped(m.Refused(refused_path, error)):
             refusal = refusal_error(refused_path, error, coordinator)
-            refusal._follows_success = bool(acquire.first_position)  # the server had let the acquire wait
+            # If others were ahead at first, the server had let the acquire wait. Loops that retry a refusal only for
+            # what has worked before read this flag.
+            refusal._follows_success = bool(acquire.first_position)
             return refusal
         case m.Stopped(_, position):  # the timeout has passed
-            # If nobody was ahead, the acquire has only waited for a proof that the session is alive.
+            # `has_waited` means a wait for another acquire of the same owner. `position` is how many were ahead in the
+            # last listing, but a non-blocking acquire (`is_try`) does not wait for those. If nobody was ahead, the
+            # acquire has only waited for a proof that the session is alive.
             was_lock_busy = acquire.has_waited or (bool(position) and not acquire.is_try)
             known_cause = (
                 _busy_error(acquire, waited_s, position)
@@ -121,6 +131,8 @@ def error_for(
                 else _unproven_session_error(acquire, coordinator)
             )
             timeout_error = coordinator.error_for(known_cause)
+            # `was_delayed_locally` means that other acquires of this process have used up the time. `explain_overload`
+            # then rewrites the error to name this process as the cause.
             if known_cause is None and acquire.was_delayed_locally and _is_late_reply(timeout_error):
                 return explain_overload(timeout_error, spec.display_path, waited_s, coordinator)
             return timeout_error
@@ -133,6 +145,7 @@ def _unproven_session_error(acquire: ZkAcquire, coordinator: Coordinator) -> Con
 
     zkcoord has not seen such a client connect, so its first lock has to wait for that proof.
     """
+    # The seconds that the proof takes; 0 once there is one.
     needs_s = acquire.session.session_deadline.unproven_s
     if not (coordinator.is_borrowed and needs_s):
         return None
@@ -146,6 +159,8 @@ def _unproven_session_error(acquire: ZkAcquire, coordinator: Coordinator) -> Con
 
 def _busy_error(acquire: ZkAcquire, waited_s: float, position: int | None) -> AcquireTimeoutError:
     """Return the error for a lock that was still busy after `waited_s` seconds, with `position` others ahead."""
+    # A lock has a queue for each of its paths. `blocker` describes who has blocked the acquire, and `cause` is a
+    # sentence on why, as far as they are known.
     paths = [path for path, _ in acquire.spec.queues]
     return timeout_messages.timeout_error(
         paths, acquire.spec.display_path, waited_s, position or 1, acquire.blocker, acquire.cause
@@ -165,6 +180,7 @@ def refusal_error(path: str, error: Exception, coordinator: Coordinator) -> ZkCo
     location = f"{path} at {coordinator.hosts}"
     refusal = ZkCoordError(_refusal_message(type(error)), f"{location}: {error!r}")
     if type(error) in _REFUSAL_MESSAGES:
+        # Where the caller knows it, the text of a `NoAuthError` is "the ACL of PATH denies PERMISSION".
         text = (
             _NEEDS_WRITE_MESSAGE if str(error).endswith(" denies WRITE") else _REFUSAL_MESSAGES[type(error)]
         )
@@ -197,6 +213,7 @@ def _is_late_reply(error: ZkCoordError) -> bool:
     """
     Return whether `error` is a `ConnectionLostError` for a reply that was only late, with no outage of the servers.
     """
+    # `since` is when a server last answered, and is None if the servers do answer.
     return isinstance(error, ConnectionLostError) and error.since is None
 
 

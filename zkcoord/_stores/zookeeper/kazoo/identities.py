@@ -24,7 +24,8 @@ from kazoo.client import KazooClient
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 
 #: The size that is assumed for a name that the client does not know, such as a Kerberos principal. One such name cannot
-#: double the size of a request, so with one ``auth`` entry for each znode, this guess alone gets no request refused.
+#: double the size of a request, and zkcoord refuses a transaction only if its identities more than double it. So with
+#: one ``auth`` entry for each znode, this guess alone gets no request refused.
 _UNKNOWN_BYTES = 28
 
 #: The size of what follows the user in a digest identity: a colon, and a SHA-1 hash in base64.
@@ -83,6 +84,7 @@ class Identities:
         if client.use_ssl and client.certfile:
             sizes.append(len("x509") + self._subject_bytes)
         if sasl := kazoo_private.sasl_options(client):
+            # With Kerberos (GSSAPI), the name is the principal, which the client does not know.
             user = sasl.get("username") if sasl.get("mechanism") != "GSSAPI" else None
             sizes.append(len("sasl") + (len(str(user).encode()) if user else _UNKNOWN_BYTES))
         return sizes
@@ -90,12 +92,14 @@ class Identities:
 
 def subject_of(pem: bytes) -> str:
     """Return the subject of a file's first certificate, as ZooKeeper writes it."""
+    # The pattern allows a UTF-8 byte order mark before the first line.
     der = b64decode(re.findall(rb"(?m)^(?:\xef\xbb\xbf)?-----BEGIN [\w ]*CERTIFICATE-----([^-]*)", pem)[0])
     signed_part, *_ = _child_elements(der)
     _serial, _algorithm, _issuer, _validity, subject, *_ = (
         element for element in _child_elements(signed_part) if element[0] != _VERSION_TAG
     )
     names = ["+".join(map(_format_attribute, _child_elements(name))) for name in _child_elements(subject)]
+    # RFC 2253 writes the names in the reverse of their order in the certificate.
     return ",".join(reversed(names))
 
 
@@ -110,6 +114,7 @@ def _format_attribute(element: bytes) -> str:
     if identifier not in _KEYWORDS or value[0] not in _ENCODINGS:
         return f"{_KEYWORDS.get(identifier, identifier)}=#{value.hex()}"
     text = value[_content_slice(value)].decode(_ENCODINGS[value[0]], "replace")
+    # Put a backslash before each special character, and before each leading or trailing space.
     escaped = re.sub(r'[,=+<>#;"\\]|^ +| +$', lambda match: "\\" + "\\".join(match[0]), text)
     return f"{_KEYWORDS[identifier]}={escaped}"
 
@@ -127,6 +132,7 @@ def _decode_object_identifier(identifier: bytes) -> str:
         if byte < 0x80:
             numbers.append(0)
     first = min(numbers[0] // 40, 2)
+    # The last entry of `numbers` is only the 0 with which a further number would have begun.
     return ".".join(map(str, [first, numbers[0] - 40 * first, *numbers[1:-1]]))
 
 
