@@ -115,6 +115,7 @@ def prepare(tree: DataTree, op: int, body: Record | None, client: ServerConnecti
     if isinstance(body, MultiRequest):
         return _prepare_multi(tree, body, client)
     try:
+        # None stands for a body that could not be decoded.
         if body is None:
             raise OperationError(Code.MARSHALLING_ERROR)
         return _check_operation(Overlay(tree), op, body, client)
@@ -140,8 +141,10 @@ def _prepare_multi(tree: DataTree, request: MultiRequest, client: ServerConnecti
     overlay = Overlay(tree)
     changes: list[NodeChange] = []
     failed_index: int | None = None
-    acl_bytes = 0  # is limited, since a short `auth` entry expands to all logins of the client
+    # The size of the new nodes' ACLs is limited, since a short `auth` entry expands to all logins of the client.
+    acl_bytes = 0
     for index, operation in enumerate(request.operations):
+        # A multi that writes is malformed if it has a read, too.
         if operation.op in READ_OPS:
             return Failed(Code.MARSHALLING_ERROR)
         if failed_index is not None:
@@ -196,8 +199,10 @@ def _check_operation(overlay: Overlay, op: int, body: Record, client: ServerConn
             if path in SPECIAL_PATHS:
                 raise OperationError(Code.BAD_ARGUMENTS)
             parent = overlay.view(parent_path)
+            # `check_acl` raises OperationError unless the ACL gives the client this permission.
             check_acl(parent.acl, Perm.DELETE, client.auth)
             node = overlay.view(path)
+            # Here and for CHECK, this call only checks the version.
             _next_version(node.version, version)
             if node.child_count > 0:
                 raise OperationError(Code.NOT_EMPTY)
@@ -219,6 +224,7 @@ def _check_operation(overlay: Overlay, op: int, body: Record, client: ServerConn
             return SetNodeData(path, data, new_version)
         case Op.SET_ACL, SetACLRequest(path, acl, version):
             check_path(path)
+            # `fix_acl` rejects an invalid ACL, drops duplicates, and replaces `auth` entries by the client's logins.
             acl = fix_acl(acl, client.auth)
             node = overlay.view(path)
             check_acl(node.acl, Perm.ADMIN, client.auth)
@@ -240,6 +246,7 @@ def _check_create(
     if not 0 <= flags <= TTL_SEQUENTIAL:
         raise OperationError(Code.BAD_ARGUMENTS)
     ttl_ms = body.ttl_ms if isinstance(body, CreateTTLRequest) else -1
+    # These are the flags TTL and TTL_SEQUENTIAL.
     is_ttl = flags >= TTL
     # The real server accepts createTTL with other flags and a negative time here, and fails later.
     if (is_ttl or op == Op.CREATE_TTL) and not 0 < ttl_ms <= MAX_TTL_MS:
@@ -258,15 +265,18 @@ def _check_create(
         raise OperationError(Code.NODE_EXISTS)
     if is_session(parent.owner):
         raise OperationError(Code.NO_CHILDREN_FOR_EPHEMERALS)
+    # `wrap_int` overflows like Java's int.
     cversion = wrap_int(parent.cversion + 1)
     is_ephemeral = flags in (EPHEMERAL, EPHEMERAL | SEQUENTIAL)
     if op == Op.CREATE_CONTAINER:
         owner = CONTAINER_OWNER
     elif op == Op.CREATE_TTL:
+        # The mark of a TTL node also carries its time to live.
         owner = TTL_OWNER + ttl_ms
     else:
         owner = client.session_id if is_ephemeral else 0
     overlay.changed[parent_path] = parent._replace(cversion=cversion, child_count=parent.child_count + 1)
+    # A new node has all three versions at 0, and no children.
     overlay.changed[path] = NodeView(0, 0, 0, owner, 0, acl)
     return CreateNode(path, body.data, acl, owner, cversion, op)
 

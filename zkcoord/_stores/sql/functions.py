@@ -103,6 +103,7 @@ class ConnectFunction:
         self._dependencies = dependencies
         self._fingerprints = fingerprints
         self._location: DatabaseLocation | None = None  # that of the last connection that passed `check`
+        # All clients with these fingerprints share this set of functions, from which `connect` picks an unchanged one.
         self._equal_functions = _functions_by_fingerprints.get(
             fingerprints
         ) or _functions_by_fingerprints.setdefault(fingerprints, WeakValueDictionary())
@@ -132,7 +133,8 @@ class ConnectFunction:
                     return unchanged_function, connect_from_function(unchanged_function, key)
                 except Exception as error:
                     signals.reraise_if_from_handler(error)
-                    # Unless a loop has made the change, the unchanged function may have missed a new password.
+                    # The unchanged function may have missed a new password, so try the changed one below. But do not if
+                    # a loop has made the change.
                     if changed & _loop_variables(own_function):
                         raise
         return own_function, connect_from_function(own_function, key)
@@ -152,6 +154,7 @@ class ConnectFunction:
             location.database != previous.database or (changed and location.schemas != previous.schemas)
         ):
             raise ConfigError(_OTHER_DATABASE_TEXT.format(_source_position(function)))
+        # A changed function has reached another server, or this is its first connection.
         if changed and location != previous:
             if changed & _loop_variables(function):
                 raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
@@ -175,12 +178,15 @@ def _record_function(function: FunctionType, fingerprints: Marks) -> None:
     history = _histories.get(function.__code__) or _histories.setdefault(
         function.__code__, _FunctionHistory(ref(function))
     )
+    # A lock has got this very function before.
     if first_fingerprints is not fingerprints:
         if _changed_indexes(first_fingerprints, fingerprints) & history.loop_variables:
             raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
         return
     earlier_function = history.newest()
     history.newest = ref(function)
+    # The same scope has made the function again, with other values. Those dependencies that have changed in the earlier
+    # function, too, are the loop variables.
     if (
         earlier_function is not None
         and _first_fingerprints[earlier_function] != fingerprints
@@ -193,14 +199,17 @@ def _record_function(function: FunctionType, fingerprints: Marks) -> None:
 
 def _share_a_scope(function: FunctionType, other: FunctionType) -> bool:
     """Return whether two functions of one code come from a module's top level, or from the same call."""
+    # The qualified name of the function that has defined the two; empty at a module's top level.
     scope = function.__code__.co_qualname.rpartition(".<locals>")[0]
     cells = zip(
         function.__code__.co_freevars, function.__closure__ or (), other.__closure__ or (), strict=True
     )
+    # Each call has its own cells for its variables. So a cell that both closures have comes from one call.
     shared = {name for name, ours, theirs in cells if ours is theirs}
     if "<locals>" not in scope:
         return not scope or bool(shared)
-    # All calls of an inner function share the variables of the outer one, as the views of an app's factory do.
+    # Here the scope is itself an inner function. All its calls share the variables of the outer one, as the views of an
+    # app's factory do. So find its running frame, and count only the cells that it has not inherited.
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_qualname != scope:
         frame = frame.f_back
@@ -248,6 +257,7 @@ def _text_pairs(old: Any, new: Any) -> Iterator[tuple[str, str]]:
     """Yield the old and the new text of a setting, or of each item of a dictionary, unless the old text is empty."""
     are_dicts = type(old) is type(new) is dict
     for pair in [(old[name], new[name]) for name in old if name in new] if are_dicts else [(old, new)]:
+        # The fingerprint of a string, integer or path is its text. That of most other objects is their id.
         old_text, new_text = map(fingerprint, pair)
         if old_text and isinstance(old_text, str) and isinstance(new_text, str):
             yield old_text, new_text
@@ -266,5 +276,6 @@ def _location_of(connection: Any) -> DatabaseLocation:
 
 def _source_position(function: Any) -> str:
     """Return " at FILE:LINE" for a message about the function; empty if it has no Python code."""
+    # A `functools.partial` has its function in `func`.
     code = getattr(getattr(function, "func", function), "__code__", None)
     return "" if code is None else f" at {os.path.basename(code.co_filename)}:{code.co_firstlineno}"

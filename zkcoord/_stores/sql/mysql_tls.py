@@ -33,6 +33,8 @@ def needs_tls_check(driver: str, options: Mapping[str, Any]) -> bool:
     """Return whether a driver's keyword arguments demand TLS, and the driver may not insist on it."""
     if driver == "pymysql" and sys.modules["pymysql"].VERSION >= (1, 2):
         return False
+    # This is an option of mysqlclient, whose driver name is "mysqldb". The stricter modes verify the certificate, so
+    # only this one needs the check.
     if "ssl_mode" in options:
         return bool(options["ssl_mode"] == "REQUIRED")
     # SQLAlchemy makes this of ``ssl_check_hostname=false``, which does not demand TLS.
@@ -55,6 +57,7 @@ class TlsCheck:
         if not self._was_offered and not self._may_offer_tls():
             raise ConfigError(_NO_TLS)
         connection = connect()
+        # SQLAlchemy wraps the connections of aiomysql, and has the real one in `driver_connection`.
         flags = getattr(connection, "driver_connection", connection).server_capabilities
         is_offered = bool(flags & _OFFERS_TLS)
         self._was_offered = is_offered
@@ -72,16 +75,20 @@ class TlsCheck:
         """
         options = self._options
         host = options.get("host")
+        # For mysqlclient, "localhost" means the Unix socket.
         is_socket = options.get("unix_socket") or (host == "localhost" and self._driver == "mysqldb")
+        # An option file may name another port, so the port is then unknown.
         port = options.get("port", None if "read_default_file" in options else 3306)
         if is_socket or not (host and port):
             return True
+        # This is like ``suppress(Exception)``, but lets an exception from a signal handler through.
         with signals.ignoring_errors():
             timeout_s = options.get("connect_timeout") or _GREETING_TIMEOUT_S
             with (
                 socket.create_connection((host, port), timeout_s) as server_socket,
                 server_socket.makefile("rb") as stream,
             ):
+                # A packet has a header of four bytes, of which the first three are its length.
                 greeting = stream.read(int.from_bytes(stream.read(4)[:3], "little"))
             # A greeting has the protocol's version, the server's version up to a NUL, 13 bytes, and then the
             # first two bytes of the flags.

@@ -7,6 +7,10 @@ a name, and the locks under a *root* are found by their prefix.
 A *member* is one holder or waiter of a lock. A *record* is data that a recipe stores, and belongs to a lock: the
 records of the job at ``PATH`` belong to ``PATH/lock``. A *reservation* is a lock whose *places* are records that are
 held by names instead of processes. Its callers wait in the queue of an ordinary lock, its *queue lock*.
+Before that, a caller that must wait takes a *name lock*, so that only one call of each name is in that queue.
+
+The base class has `deadline`, by which all requests together must be done. `reset_deadline` sets it to ``--timeout``
+from now.
 """
 
 import math
@@ -72,6 +76,7 @@ class LeaseAdmin(BaseAdmin):
     def connect(self) -> None:
         """Wait for a first reply. Then restart the deadline, since loading a database driver can be slow."""
         try:
+            # Any request would do: this one reads the members of the lock "/". `ping` and `_probe` use it, too.
             read_queue(self.server, "/", self._settings.timeout)
         except ConnectionLostError as error:
             error.add_note(f"--timeout is {self._settings.timeout:g} s")
@@ -89,9 +94,11 @@ class LeaseAdmin(BaseAdmin):
         return clock.now() - began
 
     def _probe(self, timeout_s: float) -> None:
+        """Send one small request. Raise `ConnectionLostError` if no reply comes in time."""
         read_queue(self.server, "/", timeout_s)
 
     def raise_if_misconfigured(self, error: Exception) -> None:
+        """Raise `error` if it comes from a wrong setting, so that waiting for the store would not help."""
         if isinstance(error, ConfigError):
             raise error
 
@@ -107,6 +114,7 @@ class LeaseAdmin(BaseAdmin):
         if self._settings.is_json:
             return
         with suppress(ConfigError, ConnectionLostError):  # the result is right without this hint
+            # Worker ids have a semaphore below their path, whose members show that ids are held.
             if self.members(worker_semaphore_path(path)):
                 click.echo(
                     f"each worker id is a lock such as {path_text(path)}/0; {next_command_hint(path)}",
@@ -122,9 +130,11 @@ class LeaseAdmin(BaseAdmin):
         """
         find = partial(self.server.driver.find_open_transaction, name=path)
         with suppress(ConfigError, ConnectionLostError):  # the rest of the result is right without this check
+            # This check may use only half of the time that is left.
             if transaction := run_with_retries(
                 self.server, find, (self.deadline.remaining() or 0.0) / 2, each_s=math.inf
             ):
+                # The entry has no id, the holder's description and token, and 0 as the sequence number of a holder.
                 last_holder = QueueEntry("", transaction.data.encode(), transaction.token, 0)
                 return members_with_leases(path, [last_holder])[0], transaction.backend_pid
         return None
@@ -137,6 +147,7 @@ class LeaseAdmin(BaseAdmin):
         return ((row.members, row.limit) for row in self._read_all(root) if len(row.members) >= least)
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
+        """Yield the held locks under `root`. `with_waiters` is ignored, since the waiters are always read."""
         for row in self._read_all(root):
             yield LockView(row.path, row.dialect, row.members, row.waiters, row.limit)
 
@@ -162,7 +173,12 @@ class LeaseAdmin(BaseAdmin):
         return data_by_path
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
-        """Return the paths at which there may be jobs: `root` itself, and each path under it whose lock has records."""
+        """
+        Return the paths at which there may be jobs: `root` unless it is "/", and each path under it whose lock has
+        records.
+
+        `is_repeated` says that such calls will follow, so their cost must not grow with the user's own data.
+        """
         names = self._request(
             partial(self.server.record_backend.list_with_records, prefix=root, is_repeated=is_repeated)
         )
@@ -200,6 +216,8 @@ class LeaseAdmin(BaseAdmin):
         After a listing of locks, a lack of permission is no error: it is added to `unreadable_znodes`.
         """
         backend = self.server.record_backend
+        # After a listing of locks, its finder may already have found the reservations. Both functions return the paths
+        # of their queue locks.
         find = (
             self._finder.list_reservations
             if self._finder
@@ -216,6 +234,7 @@ class LeaseAdmin(BaseAdmin):
             self.unreadable_znodes.add("reservations")
             return RecordsSnapshot({}, 0)
         stored_by_path = {path: stored for snapshot in snapshots for path, stored in snapshot.records.items()}
+        # A time of 0 means that the server's time is unknown.
         return RecordsSnapshot(
             stored_by_path, min(filter(None, (snapshot.now_ms for snapshot in snapshots)), default=0)
         )
@@ -251,6 +270,7 @@ class LeaseAdmin(BaseAdmin):
         return graph, graph.cycles()
 
     def semaphore(self, path: str) -> Any:
+        """Return the semaphore at `path`. It uses the limit that is stored there."""
         return LeaseStoreClient(self.server).semaphore(path, permits=None)
 
     def remove_limit(self, path: str) -> bool:
@@ -269,6 +289,7 @@ class LeaseAdmin(BaseAdmin):
         """
         Call `operation` with a connection, and return its result. Failed attempts are repeated until the deadline.
         """
+        # With an infinite `each_s`, a single attempt may take all the time that is left.
         return run_with_retries(self.server, operation, self.deadline.remaining(), each_s=math.inf)
 
     def _read_all(self, root: str, is_repeated: bool = False) -> Iterator[LockRow]:
@@ -295,6 +316,7 @@ class LeaseAdmin(BaseAdmin):
 
     def _row(self, path: str, members: tuple[Member, ...], limit: int | None) -> LockRow:
         """Sum up the members of a lock. The candidates in an election do not count towards `waiting_since`."""
+        # `since` is when a member was created, and `held_since` when it got the lock, if that is recorded.
         hold_starts = [member.held_since or member.since for member in members if member.holds]
         wait_starts = [member.since for member in members if not (member.holds or is_standby(member))]
         return LockRow(
@@ -304,6 +326,7 @@ class LeaseAdmin(BaseAdmin):
             waiters=len(members) - len(hold_starts),
             held_since=min(filter(None, hold_starts), default=None),
             waiting_since=min(filter(None, wait_starts), default=None),
+            # Only ZooKeeper has sequence numbers that can run out.
             sequences_left=None,
             members=members,
             limit=limit,

@@ -41,6 +41,7 @@ class Launcher:
             self.socket.close()
             _serve(launcher_end, ignored)
         launcher_end.close()
+        # Process 1 of a container inherits each orphan. `reap_orphans` ignores SIGCHLD, so that the kernel reaps them.
         if os.getpid() == 1:
             supervisor.reap_orphans()
 
@@ -58,7 +59,9 @@ class Launcher:
     def launch(self, output: PrefixedOutput) -> socket.socket:
         """Start a supervisor, and return the link to it. If it cannot start, the link is closed from the other end."""
         run_end, supervisor_end = socket.socketpair()
+        # `open_pipes` yields the write ends of two new pipes, which `output` reads, and closes them here afterwards.
         with supervisor_end, output.open_pipes() as (stdout, stderr), suppress(ConnectionError):
+            # Descriptors can only be sent along with data, so send one byte.
             socket.send_fds(self.socket, [b"."], [supervisor_end.fileno(), stdout, stderr])
         return run_end
 
@@ -67,8 +70,10 @@ class LaunchedLink(supervisor.SupervisorLink):
     """The link to a supervisor that starts at the link's first use, since most hosts only wait for another's run."""
 
     def __init__(self, launcher: Launcher, output: PrefixedOutput) -> None:
+        # The base class's constructor is not called, since it would fork a supervisor from this process.
         self._launcher = launcher
         self._output = output
+        # The base class keeps the beginning of an incomplete message here.
         self._received = b""
 
     @cached_property
@@ -77,6 +82,7 @@ class LaunchedLink(supervisor.SupervisorLink):
 
     def close(self) -> None:
         """If a supervisor was started, make it exit, and wait a limited time for that. It kills a running command."""
+        # `cached_property` stores its value there at the first use.
         if "socket" in vars(self):
             with self.socket, suppress(OSError):
                 self.socket.shutdown(socket.SHUT_WR)
@@ -97,6 +103,7 @@ def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
         # With SIGCHLD ignored, the kernel reaps the supervisors.
         for number in (*FORWARDED_SIGNALS, signal.SIGCHLD):
             signal.signal(number, signal.SIG_IGN)
+        # Receive one byte and three descriptors. There are none once the other end is closed.
         while descriptors := socket.recv_fds(requests, 1, 3)[1]:
             with suppress(OSError):  # the system has no process left
                 if os.fork() == 0:
@@ -116,6 +123,8 @@ def _supervise(descriptors: list[int], ignored: frozenset[int]) -> NoReturn:
         for number, stream in enumerate(streams, 1):
             os.dup2(stream, number)
             os.close(stream)
+        # With `needs_handler`, USR1 and USR2 reach only those processes of a shell command line that handle them.
+        # `Supervisor.run` exits the process, so the exit code below means an error.
         supervisor.Supervisor(socket.socket(fileno=link), os.getpgrp(), ignored, needs_handler=True).run()
     finally:
         os._exit(exit_codes.INTERNAL)

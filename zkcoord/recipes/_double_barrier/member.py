@@ -63,6 +63,7 @@ class BarrierMember(ABC):
             CountMismatchError: the record has another number of members.
         """
         # The znodes of this process's failed attempts may outlast them, until they are deleted in the background.
+        # `discarded` has the paths that `give_up` has passed to `discard`, as long as they may exist.
         failed_ids = ids_in(discarded.copy(), f"{self._path}/{ALIVE_PREFIX}")
         number = _retry(partial(self._wait_to_enter, failed_ids), deadline)
         return number or self._withdraw()
@@ -133,6 +134,7 @@ class BarrierMember(ABC):
         Raises:
             BarrierBrokenError: that round is broken already.
         """
+        # The record remembers broken rounds. `missing` names the members that have broken this one.
         if broken_round := state.broken_round_of(self._member_id):
             raise BarrierBrokenError(self._path, broken_round.missing)
         return state.round_of(self._member_id)
@@ -144,6 +146,8 @@ class BarrierMember(ABC):
         Raises:
             CountMismatchError: the record has another number of members.
         """
+        # `found` returns the record's fields, or None if the znode is missing or empty. It raises
+        # `QueueConflictError` if the path is used for something else.
         state = BarrierState.from_fields(self._record.found(barrier_node) or vars(BarrierState(self._count)))
         if state.count != self._count:
             raise CountMismatchError(self._path, self._count, state.count, "members")
@@ -152,6 +156,8 @@ class BarrierMember(ABC):
     def _write(self, barrier_node: Znode | None, state: BarrierState, deadline: Deadline) -> None:
         """Write `state` into the record, unless the barrier's znode has changed since `barrier_node` was read."""
         data = self._record.encode(**vars(state))
+        # Without a `barrier_node`, this creates the znode. A lost race is no error: the caller's next read shows
+        # it.
         znodes.replace(self._path, barrier_node, data, client=self._client, timeout=deadline)
 
 
@@ -161,9 +167,12 @@ def _retry[T](wait: Callable[[Deadline], T], deadline: Deadline) -> T | None:
         try:
             if result := wait(deadline):
                 return result
+        # This is a `ConnectionLostError`, too, but a retry would not help.
         except LoginRefusedError:
             raise
         except ConnectionLostError as error:  # the next read shows whether a write was applied
+            # A passing refusal, as for a full disk or a quota, is retried. If it lasts until the deadline, it is
+            # raised instead of returning None.
             if error.is_passing_refusal and deadline.is_over:
                 raise
     return None

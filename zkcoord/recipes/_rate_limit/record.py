@@ -5,13 +5,14 @@ A *window* is one limit, such as 100 a minute. A *start* is the time at which on
 each of its windows. Each process has a *writer*, which *books* starts by storing them. A *claim* asks other processes
 to leave room for a process that waits.
 
-A *record* is a small JSON document with a lifetime. All records of a rate limit have the outer fields of a *place*, the
-record of a reservation, so the cleanup of reservations and ``zkcoord gc`` know when they expire:
+A *record* is a small JSON document with a lifetime. A *reservation* is a lock that names hold instead of processes,
+and a *place* is the record of one such holder. All records of a rate limit have the outer fields of a place, so the
+cleanup of reservations and ``zkcoord gc`` know when they expire:
 
 - ``PATH/%place-rate-TOKEN`` is the *rate record*. It has the recent starts of each window, and the claims of processes
   that wait. To a reservation it is a place that allows no other, so release 2.3.0 starts nothing while it lives.
 - ``PATH/%place-TOKEN`` is one start of release 2.3.0.
-- ``PATH/%pause-ID`` is a pause.
+- ``PATH/%pause-ID`` is a *pause*, which delays all calls that have no start yet.
 - ``PATH/%place-quiet-ID`` is a *quiet request*: a slow writer asks the others not to write until it expires.
 
 The rate record's own fields are these. Times are in milliseconds, by the server's clock.
@@ -129,8 +130,8 @@ class Snapshot:
         self.windows: dict[str, WindowRule] = {}
         self.claims: list[Claim] = []
         if self.stored is not None:
-            # The times of other records must not count: after the server's clock has stepped back, they would end each
-            # new start at once.
+            # If the server's clock has stepped back, the time of the rate record's last write counts as now. The times
+            # of other records must not count in this way: they would end each new start at once.
             self.now_ms = max(records_snapshot.now_ms, self.stored.changed_ms)
             if not is_expired(self.stored, self.now_ms):
                 self._decode(self.stored)
@@ -148,13 +149,16 @@ class Snapshot:
                 quiet_requests.append(place)
             else:
                 self.old_starts.append(place)
+        # `remaining` is None for a pause without an end.
         self.pause = max(pauses, key=lambda pause: pause.remaining or float("inf"), default=None)
+        # `unexpired_places` has sorted the places, oldest first.
         self.quiet_request = quiet_requests[0] if quiet_requests else None
 
     def all_rows(self) -> list[Row]:
         """Return the starts of all releases, oldest first."""
         rows = list(self.rows)
         for start in self.old_starts:
+            # A start of 2.3.0 has the weight 1 in the main window, and counts for the lifetime of its record.
             rows.append(Row(MAIN, start.ttl_ms, start.taken_ms - self.now_ms, 1))
         return sorted(rows, key=lambda row: row.at_ms)
 
@@ -166,10 +170,12 @@ class Snapshot:
         limits of the same names.
         """
         rows = self.rows + new_rows
+        # The record must outlive its claims, and the window of each start.
         ttl_ms = max([CLAIM_MS, *(row.at_ms + row.per_ms for row in rows)])
         names_in_use = {row.name for row in rows}
         last_windows = {name: window for name, window in self.windows.items() if name in names_in_use}
         last_windows.update((window.name, window) for window in windows)
+        # The holder, `token` and `places` are the outer fields of a place. With ``places=1``, it allows no other.
         return encode_place(
             self.path,
             ttl_ms,
@@ -185,10 +191,13 @@ class Snapshot:
 
     def _decode(self, stored: StoredRecord) -> None:
         """Fill `rows`, `windows` and `claims` from the rate record. Raise `QueueConflictError` if it is unreadable."""
+        # `decode` returns the fields of the JSON, or None for empty data. It raises `QueueConflictError` if the data
+        # are of another recipe or version, or if one of the fields that are named here is wrong.
         outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
         try:
             self._decode_fields(outer_form.decode(stored.data) or {}, stored.changed_ms)
         except QueueConflictError, KeyError, TypeError, ValueError:
+            # The error for a newer release's record stays as it is, since that record must not be deleted as damaged.
             if outer_form.is_newer(stored.data):
                 raise
             raise _damaged_error(self.path) from None
@@ -208,6 +217,7 @@ class Snapshot:
             for name, per_ms, starts in _check_list(fields[field]):
                 _check_name(name)
                 _check_integer(per_ms, 1, _MAX_MS)
+                # A new start is not before its write. An old one was still in its window at `read_ms`.
                 earliest_ms = 0 if field == "new" else 1 - per_ms
                 for at_ms, weight in _check_list(starts):
                     _check_integer(at_ms, earliest_ms, ttl_ms - per_ms)  # the record outlives its starts
@@ -300,6 +310,7 @@ def _damaged_error(record_path: str) -> QueueConflictError:
     path, _, name = record_path.rpartition("/")
     command = shell_command(["zkcoord", "unreserve", path, name])
     error = QueueConflictError(path, (), f"the damaged record {name}")
+    # Replace the class's general message.
     error.args = (
         f"the record of this rate limit is damaged: run {command}, which forgets the recent starts",
     )

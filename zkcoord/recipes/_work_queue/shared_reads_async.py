@@ -25,6 +25,7 @@ OTHER_GROUP_WAIT_S = 0.5
 def _group_async() -> object:
     """Return the key of the caller's group: the claimers that can stall together with it."""
     if ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
+        # This returns the running event loop.
         return grant_scope()
     else:
         return "main" if current() is threading.main_thread() else None  # it runs the signal handlers
@@ -74,6 +75,8 @@ class AsyncSharedRead:
             self._pending_reads[own_read] = None
             while (first_read := self._first_read_for(own_read)) is not own_read and is_needed():
                 if deadline.is_over:
+                    # `error_for` explains a passed deadline, such as that no server answers, or the client is
+                    # closed.
                     raise Coordinator.of(call_options.get("client")).error_for()
                 await self._wait_for(first_read, own_read, deadline)
             if is_needed():
@@ -86,6 +89,7 @@ class AsyncSharedRead:
         for pending in list(self._pending_reads):
             if pending.group is own_read.group or not pending.other_groups_deadline.is_over:
                 return pending
+        # `own_read` is no longer listed, since another caller has taken it to hang.
         return own_read
 
     async def _wait_for(
@@ -96,6 +100,7 @@ class AsyncSharedRead:
         if first_read.group is own_read.group:
             hung_deadline = first_read.own_group_deadline or Deadline(SAME_GROUP_WAIT_S)
             first_read.own_group_deadline = hung_deadline
+        # `within` returns the earlier of the caller's deadline and that many seconds from now.
         await first_read.ended.wait(deadline.within(hung_deadline.remaining() or 0.0))
         if first_read.own_group_deadline is not None and first_read.own_group_deadline.is_over:
             self._remove_read(first_read)
@@ -111,8 +116,8 @@ class AsyncClaimerQueue:
     The claimers that have no item yet, oldest first. A change wakes only the first one, which searches for all.
 
     A claimer wakes the next one when it leaves: at a timeout, an error or a cancellation, and as soon as it has
-    picked an item. So a burst reaches many of them without a round trip in between, up to the finder's limit of
-    concurrent claims. Each group has a queue of its own.
+    picked an item. So a burst reaches many of them without a round trip in between, up to the limit of
+    concurrent claims, which the code that runs the searches enforces. Each group has a queue of its own.
     """
 
     def __init__(self) -> None:

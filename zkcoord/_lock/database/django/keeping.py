@@ -3,7 +3,8 @@ Lets an open ``atomic`` block of Django keep the locks under which it has writte
 
 Otherwise the next holder would read the rows from before the commit. Each grant (the object that an acquire returns)
 calls `on_acquire` and `before_release`. They compare the number of writes that each open block has made at the two
-moments. If it has grown, or the block has begun since the acquire, the block keeps the lock.
+moments. If it has grown, or the block has begun since the acquire, the block keeps the lock. Read locks are never
+kept, nor is a lock that is stored in the block's own SQLite file.
 
 A coroutine counts as inside the blocks of the thread that waits for it in ``async_to_sync``. Nothing here waits for
 that thread: it may be busy with another task's work, which in turn may wait for this very lock.
@@ -35,7 +36,8 @@ class AtomicBlock(KeepingTransaction):
     An outermost ``atomic`` block, which counts its writes and keeps locks.
 
     This object is created when the first lock is used in the block. From then on, it sees the connection's statements.
-    Other threads may call `keep`.
+    Other threads may call `keep`. The base class has the kept locks, and releases them in `end`. It uses the four texts
+    below in errors, with a lock's path or a number of locks in place of ``{}``.
     """
 
     still_held_message = "{} stays held until the end of the atomic block that has written under it"
@@ -62,9 +64,11 @@ class AtomicBlock(KeepingTransaction):
         # Whether PostgreSQL has not begun the transaction yet, as far as this object has seen.
         self._is_idle = connection.vendor == "postgresql" and not has_open_transaction(connection.connection)
         self._row_timeout = waits.RowLockTimeout(connection.vendor)
+        # The transaction's `CommitHook` now calls `before_commit`, `explain_error` and `end` of this object.
         hook.lock_keeper = self
         # Insert at the front, since Django removes the program's own wrappers from the end.
         connection.execute_wrappers.insert(0, self._execute)
+        # `wrap` replaces methods of the connection until the transaction ends. Each wrapper gets the original first.
         hook.wrap({"validate_no_broken_transaction": self._validate})
         if connection.vendor == "postgresql":
             hook.wrap({"make_cursor": self._make_cursor, "make_debug_cursor": self._make_cursor})
@@ -94,8 +98,10 @@ class AtomicBlock(KeepingTransaction):
         finally:
             self._running_statements -= 1
         if verb == "rollback":
+            # On PostgreSQL, the rollback may have undone the timeout for rows, so it must be set again.
             self._row_timeout.on_savepoint_rollback()
-            # A savepoint is identified by the SQL that rolls it back, as in `keep`.
+            # Forget the lost grants whose writes this rollback has undone. A savepoint is identified by the SQL that
+            # rolls it back, as in `keep`.
             self.on_savepoint_rollback(sql)
         return result
 
@@ -128,6 +134,7 @@ class AtomicBlock(KeepingTransaction):
     def _count_write(self) -> None:
         """Count a write. Raise `ConfigError` instead if a lock that is newer than MySQL's snapshot is still held."""
         if self._stale_grants:
+            # Drop the grants that are released, which empties `_hold_ref`, or that no transaction may keep.
             self._stale_grants = [
                 grant for grant in self._stale_grants if grant._hold_ref and grant._may_be_kept
             ]
@@ -154,15 +161,19 @@ class AtomicBlock(KeepingTransaction):
         """
         connection = self.connection
         if connection.vendor == "mysql" and getattr(connection, "isolation_level", None) != "read committed":
+            # The transaction of a ``TestCase`` is not checked.
             if count_testcase_blocks(connection):
                 return
             with connection.wrap_database_errors:
+                # `has_snapshot` is false at SERIALIZABLE, where MySQL reads the newest rows.
                 if has_snapshot(connection.connection, "mysql", trusts_serializable=True):
                     self._stale_grants.append(grant)
 
     def _limit_waits(self) -> None:
         """Set the database's timeout for rows, if the block keeps a lock of which the program has no grant."""
         connection = self.connection
+        # The program has released such a lock, and cannot see that it is still held. A wait for a row may then be part
+        # of a deadlock, and must not last forever.
         if (
             self._row_timeout.needs_set
             and not (self.is_finished or connection.needs_rollback)
@@ -187,6 +198,8 @@ class AtomicBlock(KeepingTransaction):
     def _is_used_by_caller(self) -> bool:
         """Return whether the calling thread is in this block, or the calling task is awaited by the block's thread."""
         if (executor := _executor_of_task()) is None:
+            # `hookable_atomic_blocks` returns this thread's connections that are inside an ``atomic`` block of the
+            # program.
             return self.connection in hookable_atomic_blocks()
         if (thread := getattr(executor, "_work_thread", None)) is None:
             warn_missing("asgiref", "_work_thread", "give a coroutine the lock that its atomic block keeps")
@@ -199,13 +212,17 @@ class AtomicBlock(KeepingTransaction):
         `writes_before` is the result of `count_writes` at the acquire. It is None if the block began after the acquire.
         Such a block keeps the lock even if no write was seen, but a loss fails its commit only if one was.
         """
+        # A grant's `_hold` is the lock itself, which all grants of one owner share. The block needs to keep it only
+        # once.
         if self.is_finished or self.find_kept_lock(grant._hold):
             return
         if self.count_writes() == writes_before or self._excludes_holders(grant):
             return
         if grant._hold.loss() is None:
+            # This gives the block a grant of its own, so the program's release no longer frees the lock.
             self.keep_lock(grant)
         elif self._writes:
+            # `record_loss` makes the commit fail, unless one of the savepoints that are open now is rolled back first.
             savepoints = filter(None, list(self.connection.savepoint_ids))
             self.record_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
 
@@ -218,7 +235,9 @@ class AtomicBlock(KeepingTransaction):
         connection = self.connection
         if connection.vendor != "sqlite" or connection.is_in_memory_db():
             return False
-        if grant._django_connection is connection:  # a fake store behaves as the real one
+        # `_django_connection` is set if the lock is stored in that connection's database. So a fake store behaves as
+        # the real one.
+        if grant._django_connection is connection:
             return True
         return names_sqlite_file(connection.settings_dict, grant._sqlite_file)
 
@@ -236,6 +255,7 @@ class AtomicBlock(KeepingTransaction):
         with suppress(ValueError):
             self.connection.execute_wrappers.remove(self._execute)
         super().end()
+        # A forked child must not use its parent's connection.
         if self.pid == process.pid:
             self._stale_grants = []
             self._restore_waits()
@@ -246,7 +266,9 @@ class AtomicBlock(KeepingTransaction):
 
 def on_acquire(grant: TransactionGrant) -> None:
     """At an acquire: record in the grant how many writes each of the caller's blocks has made so far."""
-    if not grant._spec.excludes_same_kind:  # others, such as read locks, are never kept
+    # Only a lock whose holder may block a second acquire of the same kind is kept. Others, such as read locks, never
+    # are.
+    if not grant._spec.excludes_same_kind:
         return
     blocks: dict[AtomicBlock, int] = {}
     grant._writes_at_acquire = blocks

@@ -68,8 +68,11 @@ class StaleReadCheck:
             if _is_write(statement):
                 self.check_write(acquire_id)
             return
-        if is_joined_by_session(connection) or connection.invalidated:  # a test's transaction is not refused
+        # Tests let a session join a connection's outer transaction, which perhaps nobody commits. It is not checked.
+        if is_joined_by_session(connection) or connection.invalidated:
             return
+        # The time is -inf if no checked lock is held. `snapshot_may_predate` needs no request: it is false if the
+        # transaction is known to have had no snapshot at a later time, as `record_begin` records.
         if (granted_at := acquire_id.newest_granted_at()) > -inf and snapshot_may_predate(
             connection, granted_at
         ):
@@ -100,6 +103,7 @@ class StaleReadCheck:
                 "connection_invalidated": True,
                 "dialect": dialect,
             }
+            # Wrap the driver's error as SQLAlchemy would, with the failed statement and its parameters.
             wrap = sys.modules["sqlalchemy.exc"].DBAPIError.instance
             raise wrap(
                 error.statement, error.params, first_error, dialect.loaded_dbapi.Error, **details
@@ -119,6 +123,7 @@ class StaleReadCheck:
         """Raise `ConfigError` if the transaction has read old rows under one of the locks that a write is under."""
         if self._read_at == -inf:  # it has read nothing from an old snapshot
             return
+        # `plain_grants` yields the locks that the statement runs under, except those of jobs and leaders.
         for grant in acquire_id.plain_grants():
             if self.has_stale_read_under(grant):
                 raise self.refuse(grant)
@@ -138,6 +143,7 @@ class StaleReadCheck:
         # Log it too: a batch may take the error for a busy lock, and skip the row.
         if is_first:
             _log.log(ERROR, "sqlalchemy.write_refused", path=grant.path, reason=self.refusal)
+        # The transaction has kept the locks that it has written under, until its commit. `abandon` releases them.
         self._transaction.abandon()
         return ConfigError(self.refusal)
 
@@ -148,7 +154,10 @@ def _is_write(statement: object) -> bool:
 
     DDL does not count: it commits, and has no row that could be old.
     """
+    # The statement is a string, SQLAlchemy's ``text()``, or another of its objects. Such an object has no verb (a first
+    # word), but sets `is_dml` if it writes.
     sql: Any = getattr(statement, "text", statement)
     verb = verb_of(sql)
+    # `ROW_COUNT_VERBS` are insert, update, delete and replace. `is_change` searches a WITH for a write.
     has_write_verb = verb in (*ROW_COUNT_VERBS, "call", "load") or (verb == "with" and is_change(verb, sql))
     return has_write_verb or bool(getattr(statement, "is_dml", False))

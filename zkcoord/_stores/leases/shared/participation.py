@@ -9,6 +9,11 @@ a *lease*, and a waiter's only for a few seconds; both must be written again bef
 The store only appends and replaces entries, and replies with the whole list. The client reads from that list
 whether it holds the lock. The *paired* member is the same caller's member on the other side of a read/write
 lock, during an upgrade or downgrade.
+
+A member's `Rule` says what it wants: `weight` is its number of permits, or 0 in a read/write lock, and `limit` is the
+semaphore's total according to the caller, or None. In a written entry, the store replaces `TOKEN_PLACEHOLDER` by a
+new fencing token, and `EXPIRY_PLACEHOLDER` by the end of the request's time span. The first argument of a `BusyReply`
+is the number of seconds until another attempt may succeed.
 """
 
 from collections.abc import Callable, Sequence
@@ -125,11 +130,13 @@ class Participation:
         """
         self._data = data
         try:
+            # A reader with a paired writer is a downgrade. A writer with a paired reader, an upgrade, uses the queue.
             if self.paired_owner and self._demand == "r":
                 return self._acquire_under_writer(connection, lease_s, is_wanted)
             return self._acquire_in_queue(
                 connection, lease_s, waiter_entry.ttl_s if waits else 0.0, is_wanted
             )
+        # Another transaction has kept a statement waiting for a table or row.
         except BlockedError as error:
             return BusyReply(_BLOCKED_RETRY_S, blocked_reason=error.reason)
         # Return a reply, because the connection pool would take an error for an outage.
@@ -156,6 +163,7 @@ class Participation:
             participants, lease_serial = self._join(
                 connection, lease_s, None, is_non_blocking=is_non_blocking
             )
+        # A release that notifies this member sends the token of its entry.
         elif notified_token == own_entry.token and not own_entry.is_broken:
             # A notification only saves a read. The rules are still checked below.
             participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
@@ -169,9 +177,13 @@ class Participation:
             participants = self._record_seen(
                 is_wanted, self._stored.remove_expired(connection, participants, except_owner=self._owner)
             )
+            # This caller has not named the semaphore's limit. If the store has lost the limit that this process has
+            # seen there, write it again.
             if self._rule.weight and self._rule.limit is None:
                 participants = self._stored.restore_limit(connection, participants)
             own_entry = participants.find(self._owner)
+            # There is an error if the path has another kind of lock, or a limit that is missing or does not suit the
+            # rule.
             error = participants.refusal_error(self._rule)
             if error or (self.paired_owner and not _is_held(participants.find(self.paired_owner))):
                 self._leave(connection, is_wanted)
@@ -189,8 +201,9 @@ class Participation:
             elif own_entry.is_broken:  # an operator has ended the member before it knew of its grant
                 participants = self._stored.remove(connection, participants, [own_entry])
             elif participants.may_hold(own_entry, ignored_owner=self.paired_owner):
-                # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join, while the
-                # path was free, may be older than that of a writer that has come and gone meanwhile.
+                # Equal serials show that this call's write has given the entry a whole lease. A writer gets its token
+                # only now, by a write with the state `HOLDS`. A token from its join, while the path was free, may be
+                # older than that of a writer that has come and gone meanwhile.
                 if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._demand != "w"):
                     self._token = int(own_entry.token)
                     return self._token
@@ -205,11 +218,13 @@ class Participation:
                 < participants.remaining_s(own_entry)
                 < waiter_ttl_s + WAITER_REFRESH_S
             ):
-                # The waiter's entry expires about when it should, so it needs no write.
+                # The waiter's entry expires about when it should, so it needs no write. With less time left, it is
+                # overdue for a refresh. With more, it still has the whole lease of its join.
                 return self._queued_reply(connection, participants, own_entry, waits=True)
             else:
                 # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole lease.
                 participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
+        # The replies have decided nothing, so the caller tries again.
         return BusyReply(WAITER_REFRESH_S)
 
     def _acquire_under_writer(
@@ -237,7 +252,8 @@ class Participation:
                 participants = self._stored.remove(connection, participants, [own_entry])
                 continue
             lease_serial = next(self._serials)
-            # The writer's entry changes, too. Otherwise this edit could be made twice.
+            # The writer's entry changes, too: it expires 1 µs later. Otherwise the text that this edit replaces would
+            # still be there, and the edit could be made twice.
             both_entries = writer._replace(expires_at_us=int(writer.expires_at_us) + 1).text
             both_entries += Participant(
                 self._owner, "r", HOLDS, lease_serial, writer.token, EXPIRY_PLACEHOLDER
@@ -269,13 +285,17 @@ class Participation:
         text = Participant(
             self._owner, self._demand, JOINED, serial, TOKEN_PLACEHOLDER, EXPIRY_PLACEHOLDER
         ).text
+        # An edit has the member's id, the old text, the new text and the member's description.
         entry = ParticipantEdit(self._owner, "", text, self._data)
         rule = self._rule
+        # The store appends the entry only if the list meets this condition. For a non-blocking acquire, that is room
+        # for an immediate grant. `ANY_CAPACITY` is always met.
         condition = (
             capacity_condition_for(rule, seen, is_upgrade=bool(self.paired_owner))
             if is_non_blocking
             else ANY_CAPACITY
         )
+        # If the path is free, the store begins a new list with the rule's header, which names its kind and limit.
         return self._stored.join(
             connection, entry, _to_microseconds(lease_s), rule, header_of(rule), condition
         ), serial
@@ -321,6 +341,8 @@ class Participation:
         )
         members_ahead = [member for member in members_ahead if member.owner != self.paired_owner]
         holder_ids = participants.holders()
+        # A rule's `marker` names its kind of member, such as reader. `blockers` has the markers that this member must
+        # wait for, so a reader does not count the readers that wait ahead of it.
         blockers = self._rule.blockers
         holders = tuple(member.owner for member in members_ahead if member.owner in holder_ids)
         waiters_ahead = sum(
@@ -341,6 +363,7 @@ class Participation:
             self._described_holder[1],
             is_next=waits and not waiters_ahead,
             waiters_ahead=waiters_ahead,
+            # The token in a waiter's entry serves as its sequence number in the queue.
             sequence=int(own_entry.token) if own_entry and waits else 0,
             holders=holders,
             limit=participants.limit,
@@ -381,6 +404,7 @@ class Participation:
             if not is_wanted():
                 raise _SupersededError
             participants = self._stored.remove(connection, participants, [own_entry])
+            # Nothing has changed if the entry was no longer as it was seen. Then try again with the list in the reply.
             if participants.snapshot.is_changed:
                 self._seen = None
                 self._stored.remove_expired(connection, participants)
@@ -396,6 +420,7 @@ def renew_participants(connection: object, members: Sequence[Participation], lea
     """
     stored = members[0]._stored
     renewed = set[str]()
+    # A single member begins with the list that it has last seen, which saves a read.
     participants = members[0]._seen if len(members) == 1 else None
     written_serials: dict[Participation, int] = {}
     while True:
