@@ -18,9 +18,8 @@ class StallTracker:
 
     def __init__(self) -> None:
         self._next_run_at = float("inf")  # when the thread should run next
-        self._past_stalls: deque[tuple[float, float]] = deque(
-            maxlen=_MAX_STALLS
-        )  # when each stall began and ended
+        # When each stall began and ended.
+        self._past_stalls: deque[tuple[float, float]] = deque(maxlen=_MAX_STALLS)
 
     def record_run(self, moment: float, again: float) -> None:
         """
@@ -54,14 +53,17 @@ class StallTracker:
             term_s: how long the store keeps a lock without a heartbeat: the session timeout or the lease.
             setting: the name under which the user can raise `term_s`.
         """
-        # Include a stall in progress: after a pause, another thread may call this before the stalled one has run again.
+        # This maps the beginning of each stall to its end. It includes a stall in progress: after a pause, another
+        # thread may call this before the stalled one has run again.
         stalls = {self._next_run_at: moment} | dict(list(self._past_stalls))
         since = deadline - term_s
+        # Keep the stalls that overlap the term, without their parts before it.
         stalls_in_term = [
             (max(begin, since), end)
             for begin, end in stalls.items()
             if max(begin, since) < min(end, deadline)
         ]
+        # Only the time before the deadline decides the blame, but the text also counts the rest of those stalls.
         if sum(min(end, deadline) - begin for begin, end in stalls_in_term) < term_s / 3:
             return ""
         stalled_s = sum(end - begin for begin, end in stalls_in_term)

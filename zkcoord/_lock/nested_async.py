@@ -37,13 +37,18 @@ async def check_not_held_by_run_async(lock: Any, spec: Spec, timeout_s: float | 
     A process in another POSIX session than the command's gets at most a warning, since a daemon cannot be
     distinguished from a command under ``su -c``.
     """
+    # `outer_locks` returns the names of the surrounding commands' locks, each of which ends with the lock's path.
+    # `spec` has the lock's options, and its `queues` have a (path, rule) for each path that it locks.
     if timeout_s == 0 or not any(name.endswith(path) for name in outer_locks() for path, _ in spec.queues):
         return
+    # `locks_held_for_us` returns nothing if this process is in another POSIX session than the command's.
     if locks_held_for_us():
         if await _would_wait(lock, spec, timeout_s):
             raise held_by_run_error(spec.display_path, timeout_s)
+    # The warning is only for an acquire that would wait forever.
     elif timeout_s is None:
-        with suppress(ZkCoordError):  # The acquire itself outlasts an outage.
+        # An error of this read is ignored, since the acquire itself can wait until an outage is over.
+        with suppress(ZkCoordError):
             if await _would_wait(lock, spec, timeout_s):
                 log.warning("acquire.behind_run", path=spec.display_path, hint=_DEADLOCK_HINT)
 
@@ -56,7 +61,10 @@ async def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) ->
         else min(_MAX_READ_TIMEOUT_S, max(acquire_timeout_s, _MIN_READ_TIMEOUT_S))
     )
     members = await lock.queue(timeout=timeout)
+    # The rule says for which members an acquire waits. Only a semaphore's rule has a `weight`, the permits that the
+    # acquire needs, and it has a `limit` only if the caller has named the number of permits.
     permits = spec.rule.limit or 0
     if spec.rule.weight and not permits and members:  # a semaphore that uses the limit stored on the server
+        # `available` returns the number of free permits.
         permits = await lock.available(timeout=timeout) + sum(member.weight for member in members)
     return would_wait_for_run(members, spec.rule, permits)

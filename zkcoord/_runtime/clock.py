@@ -65,12 +65,15 @@ def other_threads_cpu_s() -> float:
 
 def sleep(seconds: float) -> None:
     """Let the calling thread sleep. It really sleeps even if a test has replaced `time.sleep` with a mock."""
+    # Under gevent, `greenlets.call` makes the call, but never returns in a child that is forked meanwhile.
     if green.threads_are_greenlets():
         greenlets.call(time.sleep, seconds)
     elif isinstance(time.sleep, BuiltinFunctionType):
         time.sleep(seconds)
-    else:  # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
-        # A detector of blocking calls would raise in the wait of a `threading.Event`, too.
+    else:
+        # A test has replaced `time.sleep`. With a mock, zkcoord's threads would spin or die.
+        # Wait for a queue that stays empty. A `threading.Event` would not do: if a detector of blocking calls has
+        # replaced `time.sleep`, it would raise in that wait, too.
         with suppress(Empty):
             get_until(SimpleQueue(), now() + seconds)
 
@@ -90,6 +93,7 @@ def get_until[T](queue: SimpleQueue[T], until: float | None) -> T:
     Raises:
         queue.Empty: no item came in time.
     """
+    # Under gevent, repeat this call inside `greenlets.call`, which never returns in a child that is forked meanwhile.
     if green.has_adopted_patches and not greenlets.is_in_call():
         return greenlets.call(lambda: get_until(queue, until))
     is_main_thread = threading.get_ident() == threading.main_thread().ident
@@ -106,5 +110,8 @@ def get_until[T](queue: SimpleQueue[T], until: float | None) -> T:
         except Empty:
             continue
         finally:
-            if greenlets.inherited:  # no call otherwise, in which Ctrl-C could drop the item
+            # `inherited` has the greenlets that a forked child has got from its parent, and `stop_if_inherited`
+            # suspends such a greenlet for good. Otherwise no function is called here, since a Ctrl-C in it would lose
+            # the item.
+            if greenlets.inherited:
                 greenlets.stop_if_inherited()

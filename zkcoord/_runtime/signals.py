@@ -12,6 +12,8 @@ enforce their time limits. So code that catches unknown errors, and does not rai
 
 Under gevent, the exception can still be swallowed by a `logging` handler, by the greenlets of the program's own
 ``KazooClient``, and while `threading` starts a thread. If it hits kazoo's connection greenlet, the session may end.
+
+An *own greenlet* is one of zkcoord's threads under gevent. It runs zkcoord's code, or the user's code in a callback.
 """
 
 import inspect
@@ -28,6 +30,7 @@ from zkcoord._runtime import green, greenlets
 
 def reraise_if_from_handler(error: BaseException) -> None:
     """Let `error` reach the program if it comes from a signal handler."""
+    # An own greenlet never raises the error itself: `forward_to_main_greenlet` passes it on.
     if not forward_to_main_greenlet(error) and not greenlets.is_own_greenlet() and is_from_handler(error):
         raise error
 
@@ -58,13 +61,16 @@ def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
     greenlets.stop_if_inherited()
     while error is not None and greenlets.is_own_greenlet():
-        # Each exception is classified once, where it is first seen: `sys.exit` in a callback must not end the program.
+        # Each exception is classified once, where it is first seen, and keeps the result as an attribute. So a
+        # `sys.exit` in a user's callback does not end the program when it later passes through zkcoord's own code.
         if "zkcoord_is_handed_over" not in vars(error):
+            # In zkcoord's own code, any `SystemExit` counts as a signal handler's.
             is_exit = isinstance(error, SystemExit) and not greenlets.is_in_user_code()
             is_signal = is_exit or isinstance(error, KeyboardInterrupt) or is_from_handler(error)
             vars(error)["zkcoord_is_handed_over"] = is_signal
             if is_signal:
                 hub = sys.modules["gevent"].get_hub()
+                # The hub is gevent's event loop, and its parent is the main greenlet.
                 hub.loop.run_callback(hub.parent.throw, type(error), error, error.__traceback__)
         if vars(error)["zkcoord_is_handed_over"]:
             return True
@@ -124,11 +130,13 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
         return False
     gevent = sys.modules["gevent"]
     caller = gevent.getcurrent()
+    # Only the main greenlet has no parent.
     if caller.parent is None:
         return False
     if caller is gevent.get_hub():
         return True
     is_internal = greenlets.is_own_greenlet() and not greenlets.is_in_user_code()
+    # The caller is inside a signal handler if one of the frames on its stack is a handler's call.
     return (is_internal or is_awaited) and any(
         _is_handler_call(frame) for frame, _ in walk_stack(sys._getframe(1))
     )

@@ -23,11 +23,13 @@ from zkcoord.server.records import ACL, Stat
 CONTAINER_OWNER = -0x8000000000000000
 #: Marks a TTL node in the same field, which has this value plus the time to live in milliseconds. Clients see 0.
 TTL_OWNER = -0x0100000000000000
+#: The longest time to live, in milliseconds.
 MAX_TTL_MS = 0xFFFFFFFFFF
 
 
 def is_session(owner: int) -> bool:
     """Whether an ephemeral owner is a session, and not 0 or the mark of a container or TTL node."""
+    # The marks of TTL nodes lie from `TTL_OWNER` to -1. Other negative numbers can be the ids of sessions.
     return owner != 0 and owner != CONTAINER_OWNER and not TTL_OWNER <= owner < 0
 
 
@@ -55,7 +57,7 @@ class DeleteNode(NamedTuple):
 
 
 class SetNodeData(NamedTuple):
-    """Set a node's data; ``version`` is the new one."""
+    """Set a node's data. ``version`` is the version that the data has afterwards."""
 
     path: str
     data: bytes | None
@@ -63,7 +65,7 @@ class SetNodeData(NamedTuple):
 
 
 class SetNodeACL(NamedTuple):
-    """Set a node's ACL; ``aversion`` is the new one."""
+    """Set a node's ACL. ``aversion`` is the version that the ACL has afterwards."""
 
     path: str
     acl: tuple[ACL, ...]

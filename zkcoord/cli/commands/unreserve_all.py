@@ -3,6 +3,9 @@
 
 A *place* is one name's hold on a reservation. It is stored as a *record* below the reservation's path, and lasts until
 it is released or expires. Pauses and the starts of rate limits are stored there too, but are not freed.
+
+A *reservation* is a lock or semaphore that is held under a name, and does not depend on a running process. A *pause*
+keeps new holders out for a time. A *start* is the record of one call that a rate limit has let through.
 """
 
 from collections import deque
@@ -34,6 +37,7 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
 
     The output has each place that was freed, even after an error.
     """
+    # `admin` is the command's access to the store.
     with open_for_action(settings) as admin:
         places = _places_under(admin, root)
         if places and not is_agreed:
@@ -44,6 +48,7 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
             ):
                 return exit_codes.FAILED
         freed_rows: list[ViewRow] = []
+        # The view refers to the list `freed_rows`, so it shows the rows that are added below.
         view = View(f"places under {path_text(root)}", _COLUMNS, freed_rows, empty_text="no place was freed")
         try:
             for path, places_of_path in groupby(places, lambda place: parent(place.path)):
@@ -53,7 +58,10 @@ def free_all(settings: CliSettings, root: str, *, is_agreed: bool) -> int:
             raise
         finally:
             render.show(view, settings.output)
+        # Name on stderr the znodes that these credentials may not read.
         admin.report_unreadable()
+        # `report_partial` returns 0, unless the time ran out before all was read. Then it says so, and returns an exit
+        # code.
         return admin.report_partial() or (
             exit_codes.FAILED if admin.unreadable or admin.unreadable_znodes else exit_codes.OK
         )
@@ -65,18 +73,23 @@ def _places_under(admin: BaseAdmin, root: str) -> list[PlaceRecord]:
 
     A listing may use this host's clock, so each reservation is read again with the server's time.
     """
-    # `read_reservations` needs a finished walk through the locks, whose own results are discarded.
+    # `read_reservations` returns only what a finished walk through the locks has seen. The empty `deque` runs that walk
+    # to its end, and discards its results.
     deque(admin.locks(root, with_waiters=False), maxlen=0)
+    # This raises if these credentials may not list `root` itself.
     admin.check_readable(root)
     places: list[PlaceRecord] = []
     for path in sorted(set(map(parent, admin.read_reservations(root).records))):
+        # The read of each reservation gets the whole of ``--timeout``.
         admin.reset_deadline()
+        # A read for the purpose "renew" renews nothing. It returns the newest records with the server's time.
         snapshot = reservation_store_for(admin.store, path).read_records("renew", admin.deadline)
-        # The record of a rate limit stays, so it must not stop this command if it is damaged.
+        # A rate limit's own record is never freed, so it must not stop this command if it is damaged.
         records = {
             record: stored for record, stored in snapshot.records.items() if not is_rate_record(record)
         }
         places += unexpired_places(RecordsSnapshot(records, snapshot.now_ms))
+    # `process_of_start_holder` returns None unless the holder's name is one that a rate limit has made for a start.
     return [place for place in places if not place.is_pause and not process_of_start_holder(place.holder)]
 
 
@@ -94,6 +107,8 @@ def _free_places(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iter
         for place in places:
             if (stored := snapshot.records.get(place.path)) is not None:
                 admin.reset_deadline()
+                # `remove` returns None if the record has changed since it was read. Otherwise it returns the server's
+                # time in ms, or 0 on a store whose snapshots always have that time.
                 if (now_ms := store.remove(place.path, stored, admin.deadline)) is None:
                     changed_places.append(place)
                 elif not is_expired(stored, max(now_ms, snapshot.now_ms)):
@@ -104,4 +119,5 @@ def _free_places(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iter
 def _freed_row(place: PlaceRecord) -> ViewRow:
     path = parent(place.path)
     cells = {"OUTCOME": "given back", "PATH": path_text(path), "HOLDER": place.holder}
+    # The cells are for the table, and the second argument is the row's JSON object.
     return ViewRow(cells, {"outcome": "given back", "path": path, "holder": place.holder, "token": None})

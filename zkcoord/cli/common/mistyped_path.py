@@ -28,6 +28,7 @@ _MIN_SIMILARITY = 0.75
 
 def suggest_spelling(settings: CliSettings, admin: BaseAdmin, path: str) -> None:
     """Name on stderr a znode that resembles the missing `path`. Scripts get no suggestion, and lose no time on it."""
+    # `admin` is the command's access to its store. Only a `ZkAdmin`, which is for ZooKeeper, has znodes to search.
     if (
         not isinstance(admin, ZkAdmin)
         or settings.is_json
@@ -35,6 +36,7 @@ def suggest_spelling(settings: CliSettings, admin: BaseAdmin, path: str) -> None
     ):
         return
     with suppress(ConnectionLostError):  # this is only a hint
+        # The search ends after `_TIMEOUT_S`, or at the command's own deadline if that comes first.
         suggestion = _most_similar_path(admin.client, path, admin.deadline.within(_TIMEOUT_S))
         if suggestion and suggestion != path:
             click.echo(f"hint: did you mean {path_text(suggestion)}?", err=True)
@@ -48,9 +50,12 @@ def _most_similar_path(client: KazooClient, path: str, deadline: Deadline) -> st
     """
     corrected = ""
     for name in path.split("/")[1:]:
+        # `reply_if_readable` waits for the reply. It returns None if the znode is missing, or these credentials may not
+        # read it.
         if reply_if_readable(client.exists_async(f"{corrected}/{name}"), deadline) is None:
             children = reply_if_readable(client.get_children_async(corrected or "/"), deadline) or ()
             by_lowercase = {child.lower(): child for child in children}
+            # Comparing many names is slow, so the candidates end at the deadline.
             candidates = takewhile(lambda _: not deadline.is_over, by_lowercase)
             similar = get_close_matches(name.lower(), candidates, n=1, cutoff=_MIN_SIMILARITY)
             if not similar or deadline.is_over:

@@ -11,9 +11,9 @@ ones ended. A *ticket* is a child by which a member announces that it wants to e
 The ticket to enter, ``e-ID``, is ephemeral. The write that begins a round deletes its members' tickets, so it fails
 if one of them has withdrawn. The ticket to leave, ``l-ID``, is persistent: it still counts if its member dies.
 
-A ticket can be left behind. Without the permission DELETE, each ``enter`` leaves one until its session ends. If a
-member dies in ``leave``, or is interrupted there and cannot clean up, its ticket can stay until a later round with
-tickets begins or ends.
+A member without the permission DELETE creates no ticket, and writes itself into the record instead. A ticket can be
+left behind: if a member dies in ``leave``, or is interrupted there and cannot clean up, its ticket can stay until a
+later round with tickets begins or ends.
 
 A member for which the round has no room keeps its ticket for a later round, so that faster ones cannot starve it.
 If it dies, a round can begin with it until its session expires, and then fails.
@@ -60,9 +60,12 @@ class FallbackMember(RecordProtocolMember):
     ) -> BarrierState | None:
         """Return the state to write for this member's wish to leave, counting the tickets too; None if it must wait."""
         names = children
+        # `children` are the names of the barrier's children. Check whether a member of the round has lost its
+        # ``m-ID``.
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
             # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
             names = znodes.children(self._path, client=self._client, timeout=deadline) or ()
+        # `with_leavers` returns the state in which the members with a ticket to leave count as wanting to leave.
         return super()._state_after_leave(state.with_leavers(ids_in(names, LEAVE_PREFIX)), children, deadline)
 
     def _state_after_break(self, state: BarrierState) -> BarrierState:
@@ -81,12 +84,14 @@ class NodeProtocolMember(BarrierMember):
         If an ACL forbids tickets, the member writes itself into the record instead.
         """
         try:
+            # The base class retries `_wait_to_enter` until the deadline, and then calls `_withdraw`.
             return super().enter(deadline)
         except ConfigError as error:
             if not _is_forbidden(error):
                 raise
         fallback = self._as_fallback_member()
         number = fallback.enter(deadline)
+        # `has_joined` says whether the member was seen to be counted for the next round.
         self.has_joined |= fallback.has_joined
         return number or self._withdraw()  # it has a ticket if the ACL was changed while it waited
 
@@ -99,6 +104,7 @@ class NodeProtocolMember(BarrierMember):
         """
         try:
             try:
+                # The base class retries `_wait_to_leave` until the deadline, and then calls `_break_round`.
                 return super().leave(number, deadline)
             except ConfigError as error:
                 if not _is_forbidden(error):
@@ -112,12 +118,12 @@ class NodeProtocolMember(BarrierMember):
         """
         Delete this member's ticket to leave and its ephemeral znode, after it has withdrawn or its round has ended.
         """
-        ticket = self._child_path(
-            LEAVE_PREFIX
-        )  # still there if the member that ended the round did not see it
+        # The ticket is still there if the member that ended the round did not see it.
+        ticket = self._child_path(LEAVE_PREFIX)
         try:
             znodes.delete(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
         except BaseException:
+            # `discard` deletes a znode in the background, and retries until it is gone.
             discard(ticket, self._client)
             raise
         super().remove()
@@ -135,28 +141,40 @@ class NodeProtocolMember(BarrierMember):
         """
         with closing(Watches(self._client, deadline)) as watches:
             while not deadline.is_over:
+                # `_node` is the path of this member's ``m-ID``. `get` returns None for a missing znode, and watches
+                # the others.
                 barrier_node, member_node = watches.get(self._path, self._node)
                 state = self._decode(barrier_node)
+                # If this member has no znode in the current session, `_ensure_member_node` creates one, and also a
+                # missing record. It then returns False, and all is read again.
                 if not self._ensure_member_node(barrier_node, member_node, deadline) or barrier_node is None:
                     continue
+                # `_round_in` returns 0 unless a round has begun with this member, and raises if that round is
+                # broken already.
                 if number := self._round_in(state):
                     return number
                 children = self._list_children(deadline)
                 # If a watch has fired, read again. That saves most members a large write that would fail.
                 if watches.wait(0):
                     continue
+                # Members with a ticket to leave count as having asked to leave, in case this member has to end
+                # their round.
                 state = state.with_leavers(children.leaving)
                 alive = children.alive - failed_ids
+                # There is a new state if enough living members have come to begin a round, or if all members of the
+                # running round have died, so that it has to be ended.
                 if new_state := state.after_enter_by_node(self._member_id, alive, children.entering):
                     self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._member_id not in children.entering:
                     self._create_ticket(ENTER_PREFIX, barrier_node, deadline)
                 elif state.inside:
-                    # This member waits for the next round, and has to end the current one if all its members die.
+                    # A round is running without this member, which waits for the next one. It has to end the
+                    # running round if all its members die, so it watches one of them that is alive.
                     self._wait_for(self._child_path(ALIVE_PREFIX, max(alive & {*state.members})), watches)
                 else:
                     self.has_joined = True
-                    # The ticket may expire with an earlier session.
+                    # Watch this member's own ticket too. An earlier session of this client may have created it, and
+                    # then it vanishes when that session expires, and has to be created again.
                     self._wait_for(self._child_path(ENTER_PREFIX), watches)
         return None
 
@@ -169,7 +187,9 @@ class NodeProtocolMember(BarrierMember):
                 [ticket, self._path], client=self._client, timeout=GIVE_UP_TIMEOUT_S
             )
             if ticket_node is None:
+                # `round_of` returns 0 if no round has begun with this member.
                 return self._decode(barrier_node).round_of(self._member_id)
+            # If the delete gets no reply, the next read shows whether it was applied.
             with ignoring_lost_reply():
                 znodes.delete(ticket, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
 
@@ -183,6 +203,7 @@ class NodeProtocolMember(BarrierMember):
             while not deadline.is_over:
                 (barrier_node,) = watches.get(self._path)
                 state = self._decode(barrier_node)
+                # `outcome` returns None for as long as this member is still in the round.
                 if outcome := state.outcome(number, self._member_id):
                     return outcome
                 assert barrier_node, "without a record, every round has ended"
@@ -193,10 +214,14 @@ class NodeProtocolMember(BarrierMember):
                     self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._member_id not in children.leaving:
                     self._create_ticket(LEAVE_PREFIX, barrier_node, deadline)
+                # Each leaver watches the living leaver with the next lower id, so as to take over if that one dies.
+                # The first leaver has no such neighbour.
                 elif previous_leaver := state.leaver_before(
                     self._member_id, children.alive, children.leaving
                 ):
                     self._wait_for(self._child_path(ALIVE_PREFIX, previous_leaver), watches)
+                # The first leaver watches all children, to notice deaths. It waits only if they have not changed
+                # since they were listed above.
                 elif children == BarrierChildren.of(watches.children(self._path)):
                     watches.wait(RECHECK_S)  # the first leaver watches for deaths
         return None
@@ -213,8 +238,10 @@ class NodeProtocolMember(BarrierMember):
             assert barrier_node, "without a record, every round has ended"
             children = self._list_children(Deadline(GIVE_UP_TIMEOUT_S))
             new_state = state.after_break_by_node(self._member_id, children.leaving)
-            # Hundreds may time out together, so keep the write small: the living delete their own tickets.
+            # Hundreds may time out together, so keep the write small: it deletes only the tickets of dead members.
+            # The living delete their own.
             children = children._replace(leaving=children.leaving - children.alive)
+            # If the write gets no reply, the next read shows whether it was applied.
             with ignoring_lost_reply():
                 self._write_for_all(barrier_node, new_state, children, Deadline(GIVE_UP_TIMEOUT_S))
 
@@ -243,11 +270,13 @@ class NodeProtocolMember(BarrierMember):
             # If the record has changed, the ticket may be missing because it was just used.
             writes.check(self._path, barrier_node.stat.version)
             ticket = self._child_path(prefix)
-            # The delete fails without the permission, so no ticket is made that could not be withdrawn.
+            # Create the ticket, delete it, and create it again. Without the permission DELETE, the whole
+            # transaction fails, so no ticket is made that could not be withdrawn.
             writes.create(ticket)
             writes.delete(ticket)
             writes.create(ticket, ephemeral=prefix == ENTER_PREFIX)
 
+        # A conflict, such as a changed version, raises nothing. The caller reads again in any case.
         znodes.transaction(create, client=self._client, timeout=deadline)
 
     def _write_for_all(
