@@ -42,10 +42,11 @@ def in_progress() -> Iterator[None]:
         yield
         return
     try:
-        _connect_starts[thread] = (
-            clock.now()
-        )  # first: then either the exit sees this connect, or this sees the pause
+        # Register the connect before checking for the pause. `finish` does the opposite, so either the exit sees this
+        # connect, or this thread sees the pause.
+        _connect_starts[thread] = clock.now()
         while _is_paused():
+            # The exit must not wait for a connect that has not begun.
             del _connect_starts[thread]
             clock.sleep(_PAUSE_POLL_S)
             _connect_starts[thread] = clock.now()
@@ -64,6 +65,7 @@ def finish() -> None:
     deadline = clock.now() + _EXIT_WAIT_S
     _paused_until = deadline + _PAUSE_S
     with suppress(KeyboardInterrupt):  # it only ends the wait: the process is exiting already
+        # Wait until no connect is left, the deadline has passed, or even the newest connect is too old to matter.
         while (starts := list(_connect_starts.values())) and clock.now() < min(
             deadline, max(starts) + _MAX_CONNECT_AGE_S
         ):

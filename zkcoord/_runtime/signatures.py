@@ -35,6 +35,7 @@ def _without_annotations(function: Any, follow_wrapped: bool) -> Any:
         function = inspect.unwrap(
             function, stop=lambda wrapper: hasattr(wrapper, "__signature__") or inspect.ismethod(wrapper)
         )
+    # `inspect.signature` takes the signature from these attributes, which a copy would lack.
     if hasattr(function, "__signature__") or hasattr(function, "__partialmethod__"):
         return function
     if inspect.ismethod(function):
@@ -44,13 +45,18 @@ def _without_annotations(function: Any, follow_wrapped: bool) -> Any:
             _without_annotations(function.func, follow_wrapped), *function.args, **function.keywords
         )
     if inspect.isfunction(function) and not hasattr(function, "__text_signature__"):
+        # A function with the same code and defaults, but without annotations. It never runs, so it needs no globals.
         bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
         bare.__kwdefaults__ = function.__kwdefaults__
         return bare
+    # What remains is mostly a callable object or a class. Its parameters are those of ``__call__``, or of ``__init__``
+    # for a class that has neither a metaclass's ``__call__`` nor a ``__new__`` of its own.
     call = inspect.getattr_static(type(function), "__call__", None)
     if call is type.__call__ and function.__new__ is object.__new__:  # a class
         call = function.__init__
-    is_plain = inspect.isfunction(call) and not hasattr(function, "__code__")  # no proxy of a function
+    # An object with ``__code__`` is a proxy of a function, whose ``__call__`` does not show the parameters.
+    is_plain = inspect.isfunction(call) and not hasattr(function, "__code__")
+    # Binding the copy drops its first parameter, ``self``.
     return MethodType(_without_annotations(call, follow_wrapped), function) if is_plain else function
 
 
@@ -59,14 +65,15 @@ def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
     wrapper.__signature__ = signature
     wrapper.__annotations__ = {}
     hints: dict[str, object] = {}
-    # `functools.wraps` copies only ``__annotate__``.
+    # `functools.wraps` copies only ``__annotate__``, so a decorator above gets its hints from this function: all of
+    # them as strings, and otherwise only those that can be evaluated.
     wrapper.__annotate__ = lambda form: (
         annotations_to_string(hints)
         if form == Format.STRING
         else {name: hint for name, hint in hints.items() if _resolves(hint, wrapper)}
     )
-    # Python caches this dict, which is still empty. Filling it gives the wrapper itself all hints, and
-    # resolves none of them now.
+    # Reading the attribute calls ``__annotate__``, and Python caches the result, which is still empty. Filling that
+    # dict gives the wrapper itself all hints, and resolves none of them now.
     cached_annotations = wrapper.__annotations__
     parameter_hints = [(name, parameter.annotation) for name, parameter in signature.parameters.items()]
     for name, hint in *parameter_hints, ("return", signature.return_annotation):
@@ -81,6 +88,7 @@ def _resolves(hint: object, wrapper: Any) -> bool:
 
     typer, for example, fails on an undefined type even if it does not need that type.
     """
+    # `get_type_hints` follows ``__wrapped__`` to find the globals in which it evaluates the hint.
     probe = wraps(wrapper)(lambda: None)
     probe.__annotations__ = {"return": hint}
     with signals.ignoring_errors():

@@ -88,6 +88,7 @@ class DataNode:
 
     def memory(self, path: str) -> int:
         """Estimate this node's memory, in bytes. If it has an owner, the tree also stores its whole path."""
+        # Here, `memory` is the imported module, which has the estimates.
         name_bytes = memory.text_bytes(path.rpartition("/")[2]) + (
             memory.text_bytes(path) if self.owner else 0
         )
@@ -135,6 +136,7 @@ class DataTree:
     """
 
     def __init__(self, last_zxid: int = 0) -> None:
+        # ZooKeeper also reports -1 as the ACL version of its config node.
         config = DataNode(acl=READ_ONLY_ACL, aversion=-1)
         system = DataNode(children={"quota": DataNode(), "config": config})
         self.root: DataNode = DataNode(children={"zookeeper": system})
@@ -207,10 +209,12 @@ class DataTree:
         """Yield the paths of containers whose children are all deleted, and of expired TTL nodes."""
         for path in self.containers:
             node = self._must_find(path)
+            # A container that has never had a child stays.
             if not node.children and node.cversion > 0:
                 yield path
         for path in self.ttl_nodes:
             node = self._must_find(path)
+            # ``owner - TTL_OWNER`` is the node's time to live.
             if not node.children and now_ms - node.mtime_ms > node.owner - TTL_OWNER:
                 yield path
 
@@ -239,6 +243,7 @@ class DataTree:
                 self.bytes += node.memory(path)
                 node.mzxid = transaction.zxid
                 node.mtime_ms = transaction.time_ms
+                # A change of data does not concern the watchers of the parent's children, so the parent's ACL is empty.
                 events.append(TreeEvent(EventType.DATA_CHANGED, path, node.acl, ()))
                 return ChangeResult(Op.SET_DATA, path=path, stat=node.stat())
             case SetNodeACL(path, acl, aversion):
@@ -249,8 +254,10 @@ class DataTree:
                 self.bytes += node.memory(path)
                 return ChangeResult(Op.SET_ACL, path=path, stat=node.stat())
             case CheckNode(path):
+                # The version was compared before the transaction was made.
                 return ChangeResult(Op.CHECK, path=path)
             case Failed(code):
+                # The request was rejected: nothing changes, and the client gets the error code.
                 return ChangeResult(Op.ERROR, code)
         assert_never(change)
 
@@ -258,7 +265,8 @@ class DataTree:
         """Add a node to its parent; return the result, and append the event to `events`."""
         parent_path, _, name = change.path.rpartition("/")
         parent = self._must_find(parent_path)
-        # After 2147483647, the new value is negative, so the count stays as it is.
+        # `parent_cversion` is the parent's count of children ever created, including this one. After 2147483647, that
+        # value is negative, so the count stays as it is.
         if change.parent_cversion > parent.cversion:
             parent.cversion = change.parent_cversion
             parent.pzxid = transaction.zxid
@@ -266,6 +274,7 @@ class DataTree:
         acl = parent.acl if parent.acl == change.acl else change.acl
         zxid = transaction.zxid
         time_ms = transaction.time_ms
+        # A new node has the same czxid, mzxid and pzxid, and the same time of creation and of change.
         node = DataNode(change.data, acl, change.owner, zxid, zxid, zxid, time_ms, time_ms)
         if parent.children is None:
             parent.children = {}

@@ -79,6 +79,7 @@ def _layout(kind: type[Any]) -> Struct | tuple[JuteField, ...]:
 def _field_for_hint(hint: Any) -> JuteField:
     """Return the field for an item's annotation: a basic type such as `Int`, a tuple of items, or a record class."""
     if get_origin(hint) is Annotated:
+        # A basic type has its `JuteField` as the second argument of `Annotated`; see `Int` below.
         field: JuteField = get_args(hint)[1]
         return field
     if get_origin(hint) is tuple:

@@ -1,7 +1,9 @@
 """
 Classifies the errors of PostgreSQL, MySQL and SQLite: by SQLSTATE or error number, since servers translate messages.
 
-The resulting `ErrorKind` tells the caller whether waiting can help, as in an outage, or a setting is wrong.
+The resulting `ErrorKind` tells the caller whether waiting can help. It can in an `OUTAGE`, while the server is
+`STARTING`, and while another session has `BLOCKED` a table or row. `REFUSED` means a wrong setting, `NO_PERMISSION` a
+missing privilege, and `UNKNOWN` any other error of a running server.
 
 The text decides only where the code says too little. libpq reports no code for a failed connect, poolers such as
 pgbouncer use one code for all their errors, and drivers have none for the settings that they refuse themselves.
@@ -275,14 +277,16 @@ _TEMPORARY_TEXT = re.compile(
 def code_of(error: BaseException) -> str:
     """Return an error's SQLSTATE, MySQL's number or SQLite's name; empty if it has none."""
     error = getattr(error, "orig", None) or error  # SQLAlchemy wraps the driver's
+    # Its number is the operating system's, and must not be taken for one of MySQL's.
     if isinstance(error, OSError):
         return ""
-    if error.args and isinstance(error.args[0], int):
+    if error.args and isinstance(error.args[0], int):  # MySQL's drivers
         return str(error.args[0])
     number = getattr(error, "errno", None)
     if isinstance(number, int):  # MariaDB's own driver
         return str(number)
     if name := getattr(error, "sqlite_errorname", ""):
+        # Reduce an extended name, such as SQLITE_IOERR_WRITE, to its primary name.
         return "_".join(name.split("_")[:2])
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
@@ -291,13 +295,15 @@ def classify(error: Exception) -> ErrorKind:
     """
     Return the kind of an error that a connect or a statement has raised.
 
-    A listed code decides first, and then the text. An unrecognized error is `UNKNOWN` if a server has sent
-    it, and an `OUTAGE` if no server has replied.
+    A listed code decides first, and then the text. The exceptions are the codes that say too little: pgbouncer's, and
+    the two for a failed connect. An unrecognized error is `UNKNOWN` if a server has sent it, and an `OUTAGE` if no
+    server has replied.
     """
     # SQLAlchemy's adapter for asyncpg raises errors of its own from the driver's.
     errors = [exception for exception in (error, error.__cause__) if exception is not None]
     code = next(filter(None, map(code_of, errors)), "")
     text = "\n".join(map(describe_error, errors))
+    # Only a SQLSTATE, which has five characters, is also looked up by its class.
     kind = _KIND_BY_CODE.get(code) or (len(code) == 5 and _KIND_BY_CODE.get(code[:2])) or ErrorKind.UNKNOWN
     if kind is not ErrorKind.UNKNOWN and code not in (_CANNOT_CONNECT, _CONNECT_REJECTED):
         return kind
@@ -308,10 +314,12 @@ def classify(error: Exception) -> ErrorKind:
     if _STARTING_TEXT.search(text):
         return ErrorKind.STARTING
     server_message = _SERVER_MESSAGE.search(text)
+    # A code shows that a server has replied, unless it is one that a driver makes up itself.
     has_replied = server_message or (
         code and code != _CANNOT_CONNECT and not _MYSQL_CLIENT_CODE.fullmatch(code)
     )
-    # A code that is not listed says more than its text, unless it is one that poolers use for all their errors.
+    # A code that is not listed says more than its text, unless it is one that poolers use for all their errors. So a
+    # server's error counts as an outage only if its code is vague, and its text describes a temporary state.
     is_vague = not code or code[:2] in _POOLER_CODES or code in _POOLER_CODES
     if has_replied and not (
         is_vague and _TEMPORARY_TEXT.search(server_message[1] if server_message else text)
@@ -330,7 +338,12 @@ def refuses_writes(error: Exception) -> bool:
 
 
 def is_missing_table(error: Exception) -> bool:
-    """Whether a statement has failed because one of zkcoord's tables does not exist."""
+    """
+    Whether a statement has failed because a table does not exist.
+
+    On PostgreSQL and MySQL, that can be any table. SQLite has no code for it, so there the text must name one of
+    zkcoord's tables, with or without a prefix.
+    """
     return code_of(error) in _NO_TABLE or bool(re.search(r"no such table: \w*zkcoord_", str(error)))
 
 
@@ -341,5 +354,8 @@ def is_duplicate_table(error: Exception) -> bool:
 
 
 def is_locked(error: Exception) -> bool:
-    """Whether a transaction blocks the table, row or file, or has just changed the row under strict isolation."""
+    """
+    Whether a transaction blocks the table, row or file, as in a deadlock, or has just changed the row under strict
+    isolation.
+    """
     return classify(error) is ErrorKind.BLOCKED or code_of(error) in _CONFLICTS

@@ -2,6 +2,10 @@
 What ``zkcoord doctor`` checks in a database: privileges, persistence, poolers and connections.
 
 The checks change nothing. Each yields a `Finding`, which has a severity, a topic and a text for the operator.
+
+A connection to PostgreSQL or MySQL is a `SqlSession`, whose `rows` runs a statement and returns all rows. Any other
+connection is SQLite's. `prefixed` puts the client's prefix, if it has one, before the names of zkcoord's tables. The
+`backend` has the client's operations on the store, and is used here only for its hints.
 """
 
 import os
@@ -42,7 +46,8 @@ _READ_ONLY_SWITCHES = (
     "SHOW VARIABLES WHERE Variable_name IN ('innodb_read_only', 'transaction_read_only', 'tx_read_only')"
 )
 
-#: SQLite's errors on a full disk. Like a refused write, they get no hint, which would guess why a statement hangs.
+#: SQLite's errors on a full disk. `_check_privileges` adds no hint to them, nor to a refused write: the hint would
+#: guess why a statement hangs.
 _DISK_ERRORS = "SQLITE_FULL", "SQLITE_IOERR"
 
 _DATA_LOSS_TEXT = "after a crash, the database can forget locks and finished runs of jobs"
@@ -75,6 +80,7 @@ def _check_sqlite(connection: Any) -> Iterator[Finding]:
     file = ""
     journal = ""
     with signals.ignoring_errors():  # `_check_privileges` reports a file that is locked or damaged
+        # The first row describes the main database. Its third column is the file's path; empty if it is in memory.
         file = connection.execute("PRAGMA database_list").fetchone()[2]
         (journal,) = connection.execute("PRAGMA journal_mode").fetchone()
     # In this mode, each write creates a journal next to the file.
@@ -105,6 +111,7 @@ def _free_bytes(directory: str) -> int | None:
         return None
     free = disk.free
     if not _platform.IS_WINDOWS and os.geteuid() == 0:  # root may use the reserved blocks
+        # `disk.free` leaves out the reserved blocks. Root gets all that is unused, except what ext4 withholds.
         free = max(free, disk.total - disk.used - min(int(disk.total * _EXT4_SHARE), _EXT4_BYTES))
     return free if disk.total > 0 else None
 
@@ -121,6 +128,7 @@ def _check_postgres(connection: SqlSession) -> Iterator[Finding]:
             "this is a standby or a read-only session, which grants no lock: name the primary, or set"
             " default_transaction_read_only = off",
         )
+    # Commits wait for the named standbys, unless `synchronous_commit` says otherwise, or the tables are unlogged.
     elif standby_names and synchronous_commit not in ("off", "local") and not unlogged:
         yield from _check_standbys(connection, standby_names)
     remedies = ["set fsync = on"] if fsync == "off" else []
@@ -156,7 +164,7 @@ def _check_standbys(connection: SqlSession, names: str) -> Iterator[Finding]:
     """
     number = re.match(r"(?i)\s*(?:any|first)?\s*(\d+)\s*\(", names)
     needed = int(number[1]) if number else 1
-    # Without pg_read_all_stats, the state is NULL, and each standby counts.
+    # Without pg_read_all_stats, the state is NULL. Then each standby counts as `connected`, and none as `confirming`.
     ((connected, confirming),) = connection.rows(
         "SELECT count(*), count(sync_state) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
     )
@@ -188,12 +196,15 @@ def _check_mysql(connection: SqlSession) -> Iterator[Finding]:
     if switches := [name for name, value in connection.rows(_READ_ONLY_SWITCHES) if value == "ON"]:
         text = f"the server is read-only, and grants no lock: name the primary, or turn off {' and '.join(switches)}"
         yield Finding("fault", "writes", text)
+    # With 0 or 2, InnoDB flushes its log only about once a second, and not at each commit.
     yield _persistence_finding(["set innodb_flush_log_at_trx_commit = 1"] if int(flush) in (0, 2) else [])
     if any(value == "ON" for _, value in connection.rows("SHOW VARIABLES WHERE Variable_name = 'wsrep_on'")):
+        # A *fenced* transaction is a user's transaction that has locked the lock's row, to keep new holders out.
         text = (
             "on Galera, a waiter on another node can abort a fenced transaction: send all writes to one node"
         )
         yield Finding("note", "replicas", text)
+    # `server_id` is the session's id from the greeting. A proxy greets with an id of its own.
     if int(session_id) != connection.server_id:
         yield Finding(
             "note",
@@ -252,6 +263,7 @@ def _check_privileges(connection: Any, backend: Backend[Any]) -> Iterator[Findin
                     break
                 if (kind := classify(error)) is not ErrorKind.NO_PERMISSION:
                     cannot_write = refuses_writes(error) or code_of(error) in _DISK_ERRORS
+                    # The hint says what may block the statement, or why the server may not reply. It can be empty.
                     hint = "" if cannot_write else backend.hint_for(kind, connection)
                     yield Finding(
                         "fault",
@@ -265,10 +277,12 @@ def _check_privileges(connection: Any, backend: Backend[Any]) -> Iterator[Findin
         if not may_create:
             denied += [f"CREATE TABLE {table}" for table in missing]
     elif isinstance(connection, SqlSession):
+        # MySQL, or PostgreSQL with no missing table. Only the creation of the table of locks is tried.
         locks = prefixed("zkcoord_locks", prefix_of(connection))
         if locks in missing and not _may_create_in_mysql(connection, locks):
             denied.append(f"CREATE TABLE {locks}")
     if denied:
+        # This hint has the statements that the administrator must run, on several lines. Join them into one.
         hint = " ".join(backend.hint_for(ErrorKind.NO_PERMISSION, connection).split())
         yield Finding("fault", "rights", f"this user may not {', '.join(denied)}. {hint}")
     elif missing:

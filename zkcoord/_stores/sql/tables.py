@@ -1,4 +1,12 @@
-"""zkcoord's tables: creates them, or lists the privileges that a restricted user needs."""
+"""
+zkcoord's tables: creates them, or lists the privileges that a restricted user needs.
+
+``zkcoord_locks`` has rows for the locks and their waiters. ``zkcoord_records`` has *records*: small values that belong
+to a lock and outlast its holders, such as the state of a job. The headers of `backend.py` and `records.py` describe the
+columns. A client may have a *prefix*, which is put before the names of its tables.
+
+A `SqlSession` is a connection to PostgreSQL or MySQL. Its `rows` runs a statement, and returns all rows.
+"""
 
 import re
 from functools import lru_cache
@@ -62,8 +70,8 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
         connection.cursor().execute(f"CREATE TABLE {name} ({_columns(table, is_postgres)}){engine}")
     except Exception as error:
         if not is_duplicate_table(error):
-            # If this error repeats, it is reported as a refusal even after other requests have worked: a job
-            # reads first, and a read works without a table.
+            # As a rule, an unknown error that repeats is retried if other requests have worked. With this mark, it is
+            # reported as a refusal even then: a job reads first, and a read works without a table.
             mark_never_succeeded(error)
             raise
         return
@@ -97,7 +105,7 @@ def grant_statements_for_login(error: Exception, prefix: str) -> str:
     Return a message with the statements for the administrator, if the error says that a MySQL user may not
     even open the database. Return "" for any other error.
     """
-    # MySQL's error 1044 names the account and the database.
+    # MySQL's error 1044 names the account and the database: "Access denied for user 'U'@'H' to database 'D'".
     match = (
         re.search(r"'([^']*)'@'([^']*)'[^']*'([^']*)'", str(error.args[-1]))
         if code_of(error) == "1044"
@@ -136,7 +144,8 @@ def _columns(table: str, is_postgres: bool | None) -> str:
 
 def _engine_option(connection: SqlSession) -> str:
     """Return the end of MySQL's ``CREATE TABLE``; empty if the default engine will do."""
-    with signals.ignoring_errors():  # this server only speaks MySQL's protocol
+    # A server that is not MySQL, but speaks its protocol, may refuse the query.
+    with signals.ignoring_errors():
         if connection.rows(_NEEDS_INNODB):
             return " ENGINE = InnoDB"
     return ""
@@ -159,8 +168,13 @@ def _user_and_schema(connection: SqlSession, prefix: str) -> tuple[str, str]:
 
 
 def _web_api_revokes(connection: SqlSession, name: str) -> list[str]:
-    """Return the statement, if one is needed, that keeps a table out of the API that PostgREST makes of a schema."""
-    with signals.ignoring_errors():  # this server only speaks PostgreSQL's protocol
+    """
+    Return the statement, if one is needed, that keeps tables out of the API that PostgREST makes of a schema.
+
+    `name` is one table, or several with commas between them.
+    """
+    # A server that is not PostgreSQL, but speaks its protocol, may refuse the query.
+    with signals.ignoring_errors():
         ((roles,),) = connection.rows(_WEB_API_ROLES)
         if roles:
             return [f"REVOKE ALL ON {name} FROM {roles}"]

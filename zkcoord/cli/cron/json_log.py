@@ -14,7 +14,7 @@ from zkcoord.cli.common.masking import masked
 from zkcoord.cli.cron.output import write_lines
 from zkcoord.errors import ConfigError
 
-#: The first keys of each object, and their defaults.
+#: The first keys of each object, and their defaults. "job" is the job's path, and "slot" names one of its runs.
 _LEADING_FIELDS = {"time": None, "level": "warning", "event": "cron.message", "job": None, "slot": None}
 
 
@@ -28,6 +28,7 @@ class JsonLog(logging.Handler):
             lambda _logger, _method, fields: _LEADING_FIELDS | fields,
             structlog.processors.JSONRenderer(),
         ]
+        # With a `ReturnLogger`, `msg` returns the rendered line, and writes nothing.
         self._log = structlog.BoundLogger(structlog.ReturnLogger(), processors, {})
 
     def render(self, text: str, /, **fields: object) -> bytes:
@@ -35,6 +36,7 @@ class JsonLog(logging.Handler):
         return f"{self._log.msg(**fields | {'text': text})}\n".encode()
 
     def emit(self, record: logging.LogRecord) -> None:
+        # zkcoord's own log records have two extra attributes: the name of their event, and a dict of its fields.
         attributes = vars(record)
         fields = {"event": attributes.get("zkcoord_event", record.name), "level": record.levelname.lower()}
         self._say(self.format(record), **attributes.get("zkcoord_fields", {}) | fields)
@@ -46,6 +48,7 @@ class JsonLog(logging.Handler):
 
         A `ConfigError` from the block is logged, and becomes the exit code for wrong usage.
         """
+        # While `structured_sink` is set, the command's messages go there instead of stderr, with their fields.
         old_sinks = stderr.structured_sink, logging.lastResort
         stderr.structured_sink = self._say
         logging.lastResort = self
@@ -59,4 +62,4 @@ class JsonLog(logging.Handler):
 
     def _say(self, text: str, /, **fields: object) -> None:
         """Write one message to stderr as JSON, with its secrets masked."""
-        write_lines(2, self.render(masked(text), **fields))
+        write_lines(2, self.render(masked(text), **fields))  # 2 is the descriptor of stderr

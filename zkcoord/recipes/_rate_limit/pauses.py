@@ -32,17 +32,23 @@ def write_pause(store: ReservationStore, path: str, length_s: float, deadline: D
     end_ms = ceil((now_ms + length_s * 1000) / _STEP_MS) * _STEP_MS
     ttl_ms = max(1, ceil(end_ms - now_ms))  # 0 would be for ever
     record_path = f"{path}{PAUSE_PREFIX}{_PROCESS_TAG}-{os.getpid()}-{end_ms}"
+    # A pause has the form of a reservation's *place*, the record of one holder: with no fencing token, and with 0
+    # as the number of holders that it allows. Its holder is this process, as ``HOST:PID``.
     data = encode_place(
         record_path, ttl_ms, process_of_start_holder(new_start_holder()) or "", token=0, places=0
     )
     tries = 0
     while True:
         try:
-            store.read_records("take", deadline)  # it refuses a path that has another use
+            # The records are not needed. A read for the purpose "take" raises if the path has another use.
+            store.read_records("take", deadline)
+            # With None, this only creates the record. It returns False if the record exists, as after another call
+            # with the same end.
             is_new = store.put(record_path, None, data, deadline)
             break
         except ConnectionLostError as error:
             tries += 1
+            # This sleeps before the next try, and raises the error once the deadline has passed.
             wait_out(error, tries, timeout=deadline)
     if is_new:
         log_pause(path, length_s)

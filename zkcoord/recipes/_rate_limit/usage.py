@@ -1,9 +1,12 @@
 """
 What operators see of a rate limit: how much of each window is used, and a pause. No I/O.
 
-A *window* is one limit, such as 100 starts a minute. The *rate record* stores the recent starts of all windows, and a
-*claim* for each process that waits. Release 2.3.0 instead stored each start as a record of its own, in the form of a
-reservation's place.
+A *window* is one limit, such as 100 starts a minute. The *main* window has the rate limit's own count and period. The
+*rate record* stores the recent starts of all windows, and a *claim* for each process that waits. A *pause* is a record
+that delays all calls until it expires.
+
+Release 2.3.0 instead stored each start as a record of its own, in the form of a reservation's *place*: a record with a
+lifetime, the name of its *holder*, and the number of places that this holder allows.
 """
 
 from typing import NamedTuple
@@ -44,8 +47,10 @@ def is_rate_limit(records_snapshot: RecordsSnapshot) -> bool:
             return True
         try:
             holder = place_of(path, stored, records_snapshot.now_ms).holder
+        # This release cannot read the record as a place.
         except QueueConflictError:
             continue
+        # This is None unless the holder has the form that release 2.3.0 gave to a start: ``HOST:PID start-…``.
         if process_of_start_holder(holder):
             return True
     return False
@@ -58,12 +63,17 @@ def usage_of(records_snapshot: RecordsSnapshot) -> Usage:
     Raises:
         QueueConflictError: a record is damaged, or a newer release has written it.
     """
+    # This decodes the records, and leaves out those that have expired.
     snapshot = Snapshot(records_snapshot)
     windows = dict(snapshot.windows)
+    # If no rate record has the main window's limit, take it from the starts of release 2.3.0. Each of them has the
+    # limit as `places`, and the length of the window as its lifetime.
     if MAIN not in windows and snapshot.old_starts:
         strictest = min(snapshot.old_starts, key=lambda start: start.places)
         windows[MAIN] = WindowRule(MAIN, strictest.places, strictest.ttl_ms)
 
+    # A *row* is one or more starts in a window, of any release. It counts with its `weight`. Its `at_ms` is relative to
+    # now, so it is negative for a start in the past.
     rows = snapshot.all_rows()
     usages = []
     for window in sorted(windows.values(), key=lambda window: (window.name != MAIN, window.name)):

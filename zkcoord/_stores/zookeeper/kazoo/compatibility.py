@@ -14,7 +14,8 @@ from kazoo.version import __version__
 from zkcoord._runtime import signals
 from zkcoord.errors import ConfigError
 
-#: The release of kazoo that zkcoord is tested with. Any other release must also pass `self_test`.
+#: The release of kazoo that zkcoord is tested with. Any other release must also pass the module `self_test`, which runs
+#: a short session over a socket pair, to check that the private names still behave as expected.
 TESTED_VERSION = "2.11.0"
 
 #: The private names that every session needs, as attribute paths from a `KazooClient`.
@@ -37,6 +38,7 @@ FOR_OWN_LOOP = """
 def _missing_names() -> frozenset[str]:
     """Return the required and optional private names that the installed kazoo lacks."""
     client = KazooClient()  # never started
+    # These two constants of kazoo's module are required, too.
     missing = {name for name in ("AUTH_XID", "WATCH_XID") if not hasattr(connection, name)}
     for name in (*REQUIRED_NAMES, *FOR_OWN_LOOP):
         try:
@@ -59,6 +61,7 @@ def check() -> None:
         except OSError:  # too many open files, which is not kazoo's fault
             raise
         except Exception as error:
+            # An exception that a signal handler of the program has raised is not kazoo's fault either.
             signals.reraise_if_from_handler(error)
             raise _incompatible_error(f"its connection works in another way: {error!r}") from error
 

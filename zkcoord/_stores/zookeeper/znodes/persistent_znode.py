@@ -4,10 +4,14 @@ Keeps a znode in the state that the program last requested: existing with certai
 "Persistent" means that a background task restores the znode; the znode itself is usually ephemeral. The base class
 `PersistentEntry` starts `_maintain` for each request. That task follows the znode, and makes one write at a time
 towards the requested state. Each write depends only on the state that was just read, so lost replies, lost watches and
-new sessions need no special handling.
+new sessions need no special handling. The base class also resets `ended` for each request: it is None while the znode
+is kept, and afterwards says why the work has ended.
 
 A znode is *ours* if this object has created it. It is recognized by its czxid, the id of the transaction that created
 it, or else by the data of a create that was sent. A *successor* is another client that takes the path over.
+
+A `Coordinator` wraps one kazoo client, which is *borrowed* if the program has made it. A *recipe* is a tool that is
+built on znodes, such as a group. Its *record* is the JSON data that marks a znode as that recipe's.
 
 A service or group member that leaves just as its old session expires can delete a successor's znode. A zkcoord
 successor creates it again.
@@ -81,7 +85,7 @@ class PersistentZnode(PersistentEntry):
         self._takes_over = takes_over
         self._record = record
         # A recipe can set this to a function that returns whether data is in the recipe's own format. A takeover then
-        # replaces only such data, or data that `check_not_foreign` accepts.
+        # replaces only such data, or data that `check_not_foreign` accepts: none, or Curator's default data.
         self._may_replace: Callable[[bytes], bool] | None = None
         self._sent: set[bytes] = set()  # data of creates that may have been applied but were not seen yet
         self._written: set[bytes] = set()  # the data that the znode can have unless another client edits it
@@ -91,7 +95,8 @@ class PersistentZnode(PersistentEntry):
         self._missed = 0
         self._session: int | None = None  # the session that created the znode; 0 if it is not ephemeral
         # Becomes `Coordinator.ephemerals` once an ephemeral znode may exist. This object is registered there until
-        # `_end`.
+        # `_end`. A borrowed client's session outlives the coordinator, so closing the coordinator deletes the znodes in
+        # that dict.
         self._noted: dict[object, str] = {}
 
     def __repr__(self) -> str:
@@ -104,6 +109,7 @@ class PersistentZnode(PersistentEntry):
         coordinator = Coordinator.of(self._client)
         current = coordinator.session_id
         is_up = current is not None and coordinator.client.connected
+        # Our znode must have been seen, no create may be unconfirmed, and an ephemeral znode must be of this session.
         return is_up and bool(self._czxid) and not self._sent and self._session in (0, current)
 
     def _choose_client(self) -> None:
@@ -132,6 +138,8 @@ class PersistentZnode(PersistentEntry):
             try:
                 if data is None and not self._czxid and not self._sent:
                     return self._end("deleted")  # nothing was ever sent
+                # This yields the znode as it is now, and again after each change or new session; None while it is
+                # missing.
                 async for znode in follow_async(self.path, client=self._coordinator):
                     if data is None:
                         set_result_once(done, await self._remove(znode))
@@ -147,7 +155,10 @@ class PersistentZnode(PersistentEntry):
                     if not self.is_ephemeral:
                         return  # if another client deletes it, it stays deleted
             except Exception as error:  # also unexpected ones, which would otherwise end this task silently
+                # Under gevent, a signal handler's exception can surface here. This passes it on to the program.
                 signals.forward_to_main_greenlet(error)
+                # The coordinator is closed, its borrowed client is stopped, or the process exits. A caller that still
+                # waits learns that at once. Otherwise the program gets time to restart its client.
                 if has_ended(self._coordinator):
                     if done.done() and await self._is_started_again():
                         continue
@@ -157,6 +168,7 @@ class PersistentZnode(PersistentEntry):
                 is_outage = isinstance(error, ConnectionLostError) and not isinstance(
                     error, LoginRefusedError
                 )
+                # A caller whose timeout expires gets `_refused`, unless it is None, in place of `_timeout_error`.
                 self._refused = None if is_outage else error
                 if self._refused is not None:  # keep trying: the server may accept it later
                     # The znode of a killed process disappears with its session, so the caller waits for that.
@@ -210,6 +222,7 @@ class PersistentZnode(PersistentEntry):
             # If our znode belongs to an earlier session, `_try_create` replaces it below.
             if znode.stat.ephemeralOwner == session:
                 if znode.data != data:
+                    # Data that this object has never sent or written must be another client's edit.
                     if znode.data not in self._written | self._sent:
                         self._warn_restored("edited")
                     self._written.add(data)
@@ -223,16 +236,20 @@ class PersistentZnode(PersistentEntry):
             self._czxid = 0
             raise AlreadyHeldError(self.path, "another client has created this znode")
         elif znode is not None and self._czxid:
+            # Another client's znode stands where ours was seen: a successor has taken the path over.
             event = as_event("znode.replaced", path=self.path)
             log.warning("znode.replaced: another client has created %s", self.path, extra=event)
             self._end("replaced")
             return False
         elif znode is not None:
+            # Another client's znode is in the way, and ours was not seen here: take the path over. These checks raise
+            # if that would destroy children or an application's data.
             self._check_no_children(znode)
             if not self._may_be_from_predecessor(znode):
                 check_not_foreign(self.path, znode.data)
         elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
-            # Another client has deleted it, perhaps to create it again.
+            # Our znode is gone although its session lives: another client has deleted it, perhaps to create it again.
+            # Give that successor time, but only once for each czxid.
             self._missed = self._czxid
             await asyncio.sleep(SUCCESSOR_S)
             return False
@@ -264,10 +281,14 @@ class PersistentZnode(PersistentEntry):
         sent_before = {*self._sent}
         is_created = await znodes.transaction_async(write, client=self._coordinator)
         if not is_created:
-            self._sent = sent_before  # another client may have created a znode with the same data
+            # The transaction has created nothing. Forget its data, or a znode that another client has created with the
+            # same data would count as ours.
+            self._sent = sent_before
         if not is_created and self._record is None:
             parent_path = parent(self.path)
-            exists = [(parent_path, KazooClient.exists_async)]  # a create could be refused although it exists
+            # Check first: an ACL could refuse a create of the parent although the parent exists.
+            exists = [(parent_path, KazooClient.exists_async)]
+            # The reply is None if the parent is missing.
             if await znodes.read_all(exists, self._coordinator, DEFAULT_TIMEOUT_S) == [None]:
                 await znodes.create_async(parent_path, client=self._coordinator)
 
@@ -286,14 +307,17 @@ class PersistentZnode(PersistentEntry):
         if znode is not None and session not in (0, current_session):
             if session != self._session and znode.stat.czxid != self._czxid:
                 return False  # another client has created it, with the same data
-            # Its session was given up, or has expired since the read. If the znode goes between these two requests, and
-            # another client keeps one at this path by then, that client creates it again.
+            # The znode's session was given up, or has expired since the read. So check that it is still the same znode.
+            # If it goes between the next read and the delete, the delete can hit another client's new znode. A client
+            # that keeps its znode creates it again.
             reread = await znodes.get_async(self.path, client=self._coordinator)
             if reread is None or reread.stat.czxid != znode.stat.czxid:
                 return False
             return await znodes.delete_async(self.path, session=current_session, client=self._coordinator)
-        # Only in the session that created it: after that, the path may belong to another client.
+        # Delete only in the session that created the znode: after that, the path may belong to another client. With
+        # ``session=``, nothing is sent unless that is the current session; -1 allows any.
         await znodes.delete_async(self.path, session=session or -1, client=self._coordinator)
+        # Whatever the delete has found, the znode counts as having been there, unless its session has ended.
         return session in (0, Coordinator.of(self._coordinator).session_id)
 
     def _warn_restored(self, change: str) -> None:
