@@ -1,11 +1,13 @@
 """
 The *kind* of a call of a unique Celery task: where and when the task runs. No I/O.
 
-A call is a duplicate only if a task of a matching kind is queued. `call` is the options of `apply_async`. A task's
-*place* is its entry in the store, which shows that it is queued or running.
+For a *unique* task, a duplicate call queues nothing. A call is a duplicate only if a task of a matching kind is queued.
+`call` is the options of `apply_async`. A task's *place* is its entry in the store, which shows that it is queued or
+running.
 
 A kind is stored, as a field of a place and as a part of a path: ``now``, or ``queue=north,expires=64,countdown=128``.
-The time comes last, since ZooKeeper's locks would take a path that ends in ``lock-0123456789`` for a waiter's znode.
+The time comes last, so that no name of the user's, such as that of a queue, ends the path. ZooKeeper's locks would take
+a path that ends in ``lock-0123456789`` for a waiter's znode.
 """
 
 from collections.abc import Mapping
@@ -45,6 +47,7 @@ def kind_of(call: Mapping[str, Any], usual_route: Mapping[str, Any]) -> str:
         if not is_usual:
             parts.append(f"{name}={value}")
     if call.get("expires") is not None:
+        # `seconds_from_now` takes a number of seconds or a time. At least 1 keeps the logarithm from being negative.
         parts.append(f"expires={_round_up_to_power_of_two(max(seconds_from_now(call['expires']), 1))}")
     return ",".join([*parts, _due_part(call)])
 
@@ -67,7 +70,7 @@ def _due_part(call: Mapping[str, Any]) -> str:
         return NOW
     if call.get("countdown"):
         return f"countdown={_round_up_to_power_of_two(max(due_s, _SHORT_COUNTDOWN_S))}"
-    # Round to the minute, since an ``eta`` may be the current time plus a delay.
+    # Round down to the minute, since an ``eta`` may be the current time plus a delay, and then differs in each call.
     return f"eta={as_datetime(call['eta']).timestamp() // 60:.0f}"
 
 

@@ -87,6 +87,7 @@ class ClientSocket:
         """Return an output of the engine as a frame for this client."""
         if isinstance(output, Reply):
             return encode_reply(output.xid, output.zxid, output.error, output.record)
+        # `Accepted` answers the connect request, and `Reply` every later request.
         response = encode(output.response)
         return frame(response + b"\0" if self.expects_read_only_flag else response)  # readOnly = false
 

@@ -13,6 +13,8 @@ no rows at all, so with drivers for asyncio the last statement sends the setting
 The statements run in the order of their locks' names, so that two batches lock rows in the same order. A
 batch waits only briefly for a row. After that, it is halved until the blocked statement is found, whose
 operation is then repeated outside the batch.
+
+A *session* is one connection. Its *tag* is an SQL comment by which another session can find its stuck statements.
 """
 
 import json
@@ -57,6 +59,7 @@ def send_batch(
     An answer is the statement's result; or a `RunAloneError` if it was blocked, so that its operation must be repeated
     outside the batch; or None if nothing was changed, and the operation has to send the statement itself.
     """
+    # The value "name" of each statement is its lock's name.
     order = sorted(range(len(statements)), key=lambda number: statements[number][1]["name"])
     answers = dict(zip(order, _send(session, [statements[number] for number in order]), strict=True))
     return [answers[number] for number in range(len(statements))]
@@ -70,6 +73,7 @@ def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResu
         # 26000 means an unknown prepared statement. psycopg deallocates all of them after a rollback.
         if code_of(error) == "26000":
             session.prepared.clear()
+        # `is_locked` is true if a statement was blocked by another transaction, as after `_BEGIN`'s timeout.
         if not is_locked(error):
             if classify(error) is ErrorKind.OUTAGE:
                 raise
@@ -82,8 +86,10 @@ def _send(session: SqlSession, statements: list[Statement]) -> list[BufferedResu
 
 def _rows_of_each(session: SqlSession, statements: list[Statement]) -> list[list[Any]]:
     """Run the statements as one message, and return a list of rows for each statement."""
+    # Now and then, this makes the server plan the prepared statements again, for the table's new size.
     session.replan_if_due(len(statements))
     statements = [(_batch_text(session, text, values), values) for text, values in statements]
+    # A *bridge* wraps a driver for asyncio, so that a thread can use it.
     run = _run_on_bridge if hasattr(session.raw, "bridged_dialect") else _run_on_cursor
     answers = run(session, statements).removeprefix(",")
     rows: list[list[Any]] = json.loads(f"[{answers}]", object_pairs_hook=_row_values)
@@ -93,11 +99,13 @@ def _rows_of_each(session: SqlSession, statements: list[Statement]) -> list[list
 def _run_on_cursor(session: SqlSession, statements: list[Statement]) -> str:
     """Run the statements with psycopg or psycopg2, and return the text of the setting ``zkcoord.answers``."""
     is_psycopg2 = session.driver_name == "psycopg2"
+    # psycopg's usual cursor binds values on the server, which allows only one statement in a message.
     cursor = session.raw.cursor() if is_psycopg2 else sys.modules["psycopg"].ClientCursor(session.raw)
     texts = [cursor.mogrify(text, values) for text, values in statements]
     if is_psycopg2:
         texts = [text.decode() for text in texts]
     cursor.execute(session.tag + ";".join([_BEGIN, *texts, _END]))
+    # psycopg returns each statement's result, so skip to the last. psycopg2 returns only that one.
     while not is_psycopg2 and cursor.nextset():
         pass
     return str(next_row(cursor)[0])
@@ -108,6 +116,7 @@ def _run_on_bridge(session: SqlSession, statements: list[Statement]) -> str:
     texts = [text % {name: _literal(value) for name, value in values.items()} for text, values in statements]
     notices = session.raw.run_script(session.tag + ";".join([_BEGIN, *texts, _END_AS_NOTICE]))
     for notice in notices:
+        # The setting begins with the comma that `_APPEND` has put before the first answer.
         if notice.startswith("zkcoord,"):
             return str(notice.removeprefix("zkcoord"))
     raise ConnectionError("a proxy has dropped the notice with the answers")
@@ -130,12 +139,14 @@ def _batch_text(session: SqlSession, text: str, values: dict[str, Any]) -> str:
     query = _appending_rows(text.removeprefix(session.tag))
     if not session.prepares_statements:
         return query
+    # A prepared statement has fixed types of parameters, so the types of the values are part of the key.
     key = text, *map(type, values.values())
     if key not in session.prepared:
         if len(session.prepared) >= _MAX_PREPARED:
             return query
         name = f"zkcoord_{os.urandom(6).hex()}"
         names = list(dict.fromkeys(_PLACEHOLDER.findall(query)))
+        # With "unknown", the server infers a parameter's type from the statement.
         types = [_TYPES.get(type(values[value]), "unknown") for value in names]
         numbered = _PLACEHOLDER.sub(lambda value: f"${names.index(value[1]) + 1}", query)
         session.rows(f"PREPARE {name} {_in_parentheses(types)} AS {numbered}")

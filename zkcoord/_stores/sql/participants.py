@@ -53,6 +53,10 @@ _MAX_DESCRIPTIONS = 64
 # - :head, :entry and :end are the header of a new list, the new member's entry, and the end of every list.
 # - :n0, :n1, … are the names of the descriptions' rows, and :d0, :d1, … are the descriptions.
 #
+# The dialect of `sql.backend` adds {now}, the server's time, and on PostgreSQL {any_row}, a SELECT from the table to
+# which conditions are appended. {names} is the list :n0, :n1, … An INSERT gives the columns in their order: name,
+# token, owner, until, data, and two more that only exclusive locks use.
+#
 # On PostgreSQL, a statement that ends with {back} returns the `state` of the row that it has written.
 # Elsewhere, it reports only its row count. MySQL assigns from left to right, so `data` stands before the
 # `token` from which it is made.
@@ -200,11 +204,14 @@ class SqlParticipantBackend:
             header: the header of a new list. If it is empty, no list is begun.
             condition: a condition on the capacity that the present members use, which an existing list must meet.
         """
-        self._backend._is_postgres = _is_postgres(connection)  # for its `notifiers`
+        # The backend of exclusive locks uses this flag to tell whether waiters can listen for notifications.
+        self._backend._is_postgres = _is_postgres(connection)
+        # `_stored_name` returns the path itself, or a hash for a path that cannot be a row's name.
         if header and plain._stored_name(name) != name:
             path = json.dumps(name)
             if len(path) <= plain._MAX_LISTED_PATH_CHARS:
-                # The row's name is a hash, from which a listing could not get the path back.
+                # The row's name is a hash, from which a listing could not get the path back. So make the path the first
+                # field of the header's JSON object.
                 header = header.replace("{", f'{{"path":{path},', 1)
         values = {"owner": entry.owner, "entry": entry.new, "span": span_us, "match": match, "head": header}
         values |= {
@@ -213,9 +220,11 @@ class SqlParticipantBackend:
             "d0": entry.data,
             "most": condition.max_cost,
         }
+        # `_parts` builds the condition on the capacity from these parameters and from ``most``.
         for index, (substring, cost) in enumerate(condition.costs.items()):
             values |= {f"part{index}": substring, f"longer{index}": f"{substring}.", f"cost{index}": cost}
-        # These are tried in order, until one has added the member.
+        # These are tried in order, until one has added the member. `can_batch` says whether the connection can send
+        # several statements in one message, which ``join`` needs.
         if self._backend.can_batch(connection):
             statements = ["join", "reuse"] if header else ["join"]
         else:
@@ -229,8 +238,10 @@ class SqlParticipantBackend:
                 make_table(connection, "zkcoord_locks", prefix_of(connection))
                 break
             if snapshot := self._state_after_write(connection, name, cursor, is_combined=statement == "join"):
+                # Only ``join`` has stored the description already.
                 if statement != "join" and entry.data:
                     _run(connection, "tell", name, values, 1)
+                # Now and then, this deletes the rows of unused locks and dead waiters.
                 self._backend.sweep(connection)
                 return snapshot
         return self.read(connection, name)
@@ -277,6 +288,7 @@ class SqlParticipantBackend:
             len(edits),
         )
         snapshot = self._state_after_write(connection, name, cursor, is_combined=is_combined)
+        # Store descriptions only if the list has changed, but delete them in any case.
         if description_statement and not is_combined and (snapshot or description_statement == "untell"):
             _run(connection, description_statement, name, values, len(edits))
         if snapshot and notified:
@@ -383,9 +395,11 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
     while True:
         try:
             result = run_if_table_exists(_PARTICIPANT_LISTS.run, connection, statement, values, size)
+            # This restarts the timeout of the running operation, which may need several round trips.
             connection.on_reply()
             return result
         except Exception as error:
+            # `is_locked` recognizes the errors of a collision with another transaction.
             if not is_locked(error):
                 raise
             if clock.now() >= deadline:
@@ -442,4 +456,5 @@ def _parts(driver_name: str, size: int) -> dict[str, str]:
     return {**dialect, **_STATEMENTS, **overrides, **generated}
 
 
+#: `Statements` expands the fragments that `_parts` returns, and runs a statement by its name.
 _PARTICIPANT_LISTS = Statements(_parts)

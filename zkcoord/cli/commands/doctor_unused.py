@@ -53,10 +53,11 @@ class UnusedDirectoryCounter:
         sample = leaves[-self._leaf_count % _SAMPLE_STRIDE :: _SAMPLE_STRIDE]
         self._leaf_count += len(leaves)
         for path, stat in read_stats(self._admin.client, sample, self._admin.deadline).items():
-            # Cversion counts changes of children.
+            # `cversion` counts the changes of a znode's children, so it is 0 if the znode never had any.
             if stat.cversion and not (stat.numChildren or stat.dataLength):
                 directory = parent(path)
                 subtree = "/".join(directory.split("/")[: self._root_depth + 1])
+                # Each sampled znode stands for this many.
                 self._counts[subtree] += _SAMPLE_STRIDE
                 self._common_ancestors[subtree] = commonpath(
                     [directory, self._common_ancestors.get(subtree, directory)]
@@ -68,9 +69,11 @@ class UnusedDirectoryCounter:
         if count < _MIN_REPORTED:
             return
         locations = [
+            # `printable` escapes control characters, and cuts the path to this many characters.
             printable(self._common_ancestors[subtree], 1000)
             for subtree, _ in self._counts.most_common(_MAX_NAMED_SUBTREES)
         ]
+        # The arguments are the level, the name of the check, the text, and where the problem is.
         yield Finding(
             "warning" if count > _MAX_REMOVED_PER_MINUTE else "note",
             "unused paths",

@@ -49,12 +49,14 @@ class ProcessNames:
         min_width = 0
         names = {process: self._without_domain(process) for process in processes}
         distinct_names = set(names.values())
+        # Find the smallest width, from `_MIN_NAME_WIDTH` on, at which no two names are cut to the same text.
         name_width = next(
             name_width
             for name_width in count(_MIN_NAME_WIDTH)
             if len({_cut_middle(name, name_width) for name in distinct_names}) == len(distinct_names)
         )
         for process, name in names.items():
+            # The suffix is the rest of the cell, such as ":1234". It is never cut.
             suffix_width = len(process.suffix(with_state=with_state))
             whole_width = max(whole_width, cell_len(process.name) + suffix_width)
             short_width = max(short_width, cell_len(name) + suffix_width)

@@ -52,7 +52,9 @@ def convert_legacy_job(record: Record, grant: Grant, client: Any, deadline: Dead
                 paths.append(f"{record.path}/{SLOT_PREFIX}{quote(name)}")
         slot_znodes = get_many(paths, client=client, timeout=deadline)
         try:
+            # The transaction is applied only if the lock is still held, and commits at the end of the block.
             with zk_grant.transaction(deadline.remaining()) as writes:
+                # The job's new record has no list of slots.
                 writes.set_data(record.path, record.encode(), job_znode.stat.version)
                 for path, slot_znode in zip(paths, slot_znodes, strict=True):
                     if slot_znode is None:
@@ -64,4 +66,6 @@ def convert_legacy_job(record: Record, grant: Grant, client: Any, deadline: Dead
         except ZkCoordError as error:
             # Hosts create the records of slots without the lock. After such a conflict, read again at once.
             if not isinstance(error.__cause__, BadVersionError | NodeExistsError | NoNodeError):
+                # This pauses before the next try after an outage or a temporary refusal. It raises after any other
+                # error, or once the deadline has passed.
                 znodes.wait_out(error, tries, timeout=deadline)

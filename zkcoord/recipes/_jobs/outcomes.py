@@ -70,6 +70,8 @@ class CallResult:
             return 0
         if self.state is SlotState.DIED:
             return LOST_EXIT_CODE
+        # Of another host's failure, only the stored text is known. Recover the code from its first line, which has the
+        # forms that `outcome_of_error` writes.
         text = (self.last_attempt.error or "") if self.last_attempt else ""
         match = re.match(r"exit code ([1-9]\d{0,2})\b", text)
         if match and int(match[1]) < 256:
@@ -114,10 +116,13 @@ def outcome_of_error(
     With `keep_output`, the error's text is stored, and not only its class. `saw_no_loss` says that the work has not
     seen a loss of the lock.
     """
+    # True for what has stopped the function from outside: an error that is no `Exception`, such as Ctrl-C or a
+    # cancellation. A `SystemExit` counts only if a signal handler has raised it.
     is_interrupted = is_interruption(error)
     if isinstance(error, SystemExit) and not is_interrupted:
         if error.code in (0, None):  # as the ``main`` of many programs ends
             return AttemptOutcome(0, error=error, saw_no_loss=saw_no_loss)
+        # ``sys.exit("text")`` means the exit code 1, with that text as its message.
         code = int(error.code) if isinstance(error.code, int) else 1
         exit_message = error.code if keep_output and not isinstance(error.code, int) else None
         return AttemptOutcome(
@@ -139,4 +144,5 @@ def failure_text(head: str, output: str | None) -> str:
     Return what is stored of a failure: `head`, a first line without secrets, and as much of the end of
     `output` as fits.
     """
+    # The index is negative: it keeps the characters that `MAX_ERROR_LENGTH` leaves after `head` and the newline.
     return f"{head}\n{output[len(head) + 1 - MAX_ERROR_LENGTH :]}" if output else head

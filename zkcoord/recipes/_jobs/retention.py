@@ -20,7 +20,11 @@ from zkcoord.recipes._jobs.slots import JobHistory, Slot
 
 
 class _DefaultSeconds(float):
-    """Distinguishes the default from the same number given by the caller, with which no named slot is kept longer."""
+    """
+    The class of `REMEMBER_S`, by which the default is told from the same number given by the caller.
+
+    Only with the default are the newest `KEPT_NAMES` named slots kept for longer than that time.
+    """
 
 
 #: Seconds until a slot is forgotten, unless the caller says otherwise.
@@ -90,15 +94,19 @@ def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[li
     these are newer than a slot, that slot is not among the newest of all. `count` is the number of all the job's slots.
     """
     times = sorted(changed.values())
+    # A slot may be forgotten only if it is older than both the newest `KEPT_NAMES` slots and `REMEMBER_S`.
     cutoff = min(times[-KEPT_NAMES], now - REMEMBER_S) if len(times) > KEPT_NAMES else 0.0
     old_paths = [path for path, changed_at in changed.items() if changed_at < cutoff]
+    # How many slots beyond `KEPT_NAMES` remain after the old ones are deleted; negative if there are fewer.
     surplus = count - len(old_paths) - KEPT_NAMES
     kept_times = times[len(old_paths) :]
     # Wait until the job can have more slots than it keeps, and until enough of the oldest have expired.
     runs_until_full = max(0, -surplus)
+    # The larger the surplus, the more runs lie between two sweeps, within the two limits.
     runs_between_sweeps = min(
         _MAX_RUNS_BETWEEN_SWEEPS, max(MIN_RUNS_BETWEEN_SWEEPS, surplus // MIN_RUNS_BETWEEN_SWEEPS)
     )
+    # The next sweep is not before `MIN_RUNS_BETWEEN_SWEEPS` of the kept slots, or all of them, have expired.
     oldest_times = kept_times[:MIN_RUNS_BETWEEN_SWEEPS]
     earliest_at = oldest_times[-1] + REMEMBER_S if oldest_times else 0.0
     return old_paths, (runs_until_full + runs_between_sweeps, earliest_at)
@@ -106,11 +114,13 @@ def plan_sweep(changed: Mapping[str, float], count: int, now: float) -> tuple[li
 
 def is_of_last_year(slot: Slot, ended: float, history: JobHistory) -> bool:
     """Return whether a slot's name is a date without a year, which has come round again since the time `ended`."""
+    # `asked` is the time at which a host asked to run the slot: here, the present.
     if slot.schedule is not None or slot.asked < ended + _LAST_YEAR_S:
         return False
     if _DATE_WITHOUT_YEAR.fullmatch(slot.name):
         return True
-    # "07" or "may-report" can be a migration. It is a date if the job's other names are, too.
+    # "07" or "may-report" can be a migration. It is a date if the job's other names are, too. So take up to three other
+    # names from the end of the job's history, each with its time, and require at least two.
     recent_slots = [*{run.slot: run.asked for run in history.runs if run.slot != slot.name}.items()][-3:]
     return len(recent_slots) > 1 and all(
         _may_be_date(*name_and_time) for name_and_time in [(slot.name, slot.asked), *recent_slots]
@@ -121,8 +131,8 @@ def _may_be_date(name: str, moment: float) -> bool:
     """
     Return whether `name` has no year, and may be the date of `moment`.
 
-    That is so if its digits are the month, week or day of that time, give or take a day, or if it names any
-    month, week or quarter.
+    That is so if its digits are the month, the week, the day of the year, or the month and day in either order, of that
+    time, give or take a day. It is also so if it names any month, week or quarter.
     """
     if re.search(r"20\d\d", name):
         return False

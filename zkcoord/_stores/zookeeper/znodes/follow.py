@@ -104,13 +104,14 @@ class Follower:
         self._stale = {self.path}  # the paths that must be read again
         self._nodes: dict[str, Znode] = {}  # the copy of the znodes, by path
         self._names: dict[str, frozenset[str]] = {}  # the copy of their children's names, by path
-        # The `_status_line` that was last yielded. `self` differs from every state, so it means that the next one is
-        # yielded.
+        # The result of `_state` at the last yield. `self` differs from every state, so it means that the next one
+        # is yielded.
         self._last_state: object = self
         # The process id, client and watcher with which watches were set; None before the first read.
         self._watching: tuple[int, KazooClient, _Watcher] | None = None
 
     def __del__(self) -> None:
+        # The attribute is missing if `__init__` has raised.
         if vars(self).get("_watching") and not self._is_closed:
             self._is_closed = True
             self._unwatch()
@@ -120,6 +121,7 @@ class Follower:
 
     def __next__(self) -> Any:
         """Wait until the state differs from the last one, and return it. Stop after the timeout or `close`."""
+        # The coordinator is zkcoord's object for one client. Its `client` is the kazoo client.
         coordinator = Coordinator.of(self._client)
         watcher = _watchers.setdefault(coordinator.client, _Watcher())
         coordinator.client.add_listener(self._on_connection_state)
@@ -146,7 +148,8 @@ class Follower:
                         self._last_state = state
                         return None if state is None else self._current_value()
                 except ZkCoordError as error:
-                    # A refused login has ended the deadline, but not the iteration.
+                    # After a refused login, `read_all` expires the deadline in order to give up at once. Restore
+                    # it, since the caller may continue to iterate.
                     if isinstance(error, LoginRefusedError):
                         deadline.at = ends_at
                     elif isinstance(error, ConnectionLostError) and deadline.is_over:
@@ -214,7 +217,7 @@ class Follower:
             path = self._changed_paths.popleft()
             if path is None:
                 self._stale |= {self.path, *self._nodes, *self._names}
-            # Other followers of the client may watch more.
+            # The watcher is shared, so it also reports paths that only other followers of the client watch.
             elif self._what == "tree" or path == self.path or path in self._nodes:
                 self._stale.add(path)
 
@@ -224,6 +227,8 @@ class Follower:
             # The znode itself comes first, and alone: unlike its children, it has to be readable.
             is_root = self.path in self._stale
             batch = [self.path] if is_root else list(islice(self._stale, _MAX_PARALLEL_READS))
+            # Read the data of each znode whose value is yielded. List the children of each znode in a tree, and
+            # else only those of the znode itself, unless only its value is followed.
             methods: list[partial[IAsyncResult[Any]]] = []
             if self._what in ("value", "tree") or (self._what == "values" and not is_root):
                 methods.append(partial(KazooClient.get_async, watch=watcher))
@@ -232,6 +237,8 @@ class Follower:
             requests = [(path, method) for path in batch for method in methods]
             may_skip = self._skips_unreadable and not is_root
             absence_errors = (NoNodeError, NoAuthError) if may_skip else (NoNodeError,)
+            # `read_all` retries until the deadline. Its reply is None for a request that fails with one of these
+            # errors.
             replies = read_all(requests, coordinator, deadline, absence_errors)
             self._stale.difference_update(batch)
             for (path, _), reply in zip(requests, replies, strict=True):
@@ -277,9 +284,11 @@ class Follower:
         """
         if self._what == "children":
             return self._names.get(self.path)
-        # Without the znode itself, there may be a child: both were created again after the znode was read.
+        # For "values", the znode itself is only listed, so `_names` tells whether it exists. The copy can have a
+        # child although it lacks the znode: both were created again after the znode was read.
         if self.path not in (self._names if self._what == "values" else self._nodes):
             return None
+        # These are the ids of the transactions that have created the znode, and last written it.
         return {path: (node.stat.czxid, node.stat.mzxid) for path, node in self._nodes.items()}
 
     def _current_value(self) -> Any:
@@ -328,6 +337,7 @@ class HeadFollower(Follower):
             self._forget(head)  # in a new directory, a waiter can have the name of the former head
         if self.path not in self._nodes or self._head in self._nodes:
             return
+        # List without a watch first: if the head itself can be watched, the other children do not matter.
         self._head = self._find_head(coordinator, deadline, None)
         if self._head is not None:
             self._stale.add(self._head)
@@ -379,6 +389,7 @@ class _Watcher:
 
     def _followers_at_or_above(self, path: str | None) -> list[Follower]:
         """Return the followers of a path and of its ancestors; None = all followers."""
+        # Cut the path at each slash. The appended slash yields the path itself, and the first one yields "/".
         characters = enumerate(f"{path}/")
         followed_paths = (
             {path[:end] or "/" for end, character in characters if character == "/"}
