@@ -56,6 +56,8 @@ def clean(text: str) -> str:
     Raises:
         ConfigError: it is unclear where the URL begins or ends. The message quotes no part of the URL.
     """
+    # `unwrap` removes quotes around the text, with a comma or comment behind them. `trim` removes white space and
+    # invisible characters at both ends.
     bare = trim(unwrap(text))
     start = _START.match(bare)
     if start is None:
@@ -64,6 +66,8 @@ def clean(text: str) -> str:
         raise ConfigError(
             "client is a URL after a quote or other sign: remove it; in a password, write ' as %27"
         )
+    # Look for a second scheme behind a comma, semicolon or space, before any options or comment. Celery's list of
+    # sentinels counts as one URL.
     if re.match(r"[^#?]*://[^#?]*[,;\s][\w+]+://", re.sub(NEXT_SENTINEL, "", bare)):
         raise ConfigError("give one URL, not several: only a RedisLock takes a list of servers")
     scheme = start[2].lower()
@@ -71,14 +75,19 @@ def clean(text: str) -> str:
     dialect, plus, driver = scheme.partition("+")
     scheme = _REDIS.get(scheme) or f"{_SQL.get(dialect, dialect)}{plus}{driver}"
     if scheme.startswith("sqlite"):
-        # A file with stray characters in its name can exist, and running programs may keep their locks in it.
-        # So they are refused, not removed. The "#" in "shop #2/locks.db" begins no comment.
+        # A file with stray characters in its name can exist, and running programs may keep their locks in it. So they
+        # are refused, not removed: `check_exact` raises `ConfigError` for them. A text that begins with "sqlite" is
+        # checked as it was given, and any other without what surrounded it. A "#" inside the file's name, as in "shop
+        # #2/locks.db", begins no comment, and is left out of the check.
         check_exact(
             "client", re.sub(r"#(?=\S.*\.\w+(\?|\Z))", "", text if text.startswith("sqlite") else bare)
         )
         return f"{scheme}://{after_scheme}"
-    # Remove a comment, but not a "#" that is a part of the password.
+    # Remove a comment, but not a "#" that is a part of the password. A "#" after white space begins a comment if no "@"
+    # follows, or if it is followed by white space and no slash.
     after_scheme = trim(re.sub(r"\s+#([^@]*|\s[^/]*)$", "", after_scheme))
+    # Look for what an env-file or an editor has left, such as a quote. The user and the password may have any
+    # characters, so they are left out.
     if stray := describe_stray_characters(re.sub(r"^.*@|password=[^&]*", "", after_scheme)):
         raise ConfigError(f"client is a URL that has {stray}: remove it")
     return f"{scheme}://{after_scheme}"
@@ -91,6 +100,7 @@ def redact(url: str) -> str:
 
 def without_password(url: str) -> str:
     """Return the URL of a store without the password before its host, and without those among its options."""
+    # The URL of a SQLite file has no password.
     if re.match(r"(?i)\W*(jdbc:)?(sqlite|spatialite)", url):
         return url
     parts = re.split(NEXT_SENTINEL, url)
@@ -100,7 +110,9 @@ def without_password(url: str) -> str:
         )
     if "sentinel" in url.partition("://")[0].lower():  # a single word before the @ is the password
         url = re.sub("://[^:/?]*@", "://", url)
+    # Turn ``user:password@`` into ``user@``, and then remove options such as ``password=``.
     url = re.sub(r"(://[^:/?]*):[^/?]*@", r"\1@", trim(unwrap(url)), count=1)
     url = re.sub(r"(?i)(?<=[?&])\w*(password|passwd|pwd)=[^&]*&?", "", url).rstrip("?&")
-    # SQLAlchemy also takes a password with / or ? in it.
+    # SQLAlchemy also takes a password with / or ? in it, so remove all from the colon to the last "@". The exception is
+    # a colon before a port, a path and options: an "@" then belongs to an option. Without a user, drop the "@", too.
     return re.sub(r"(://[^:/?]*):(?!\d+/[^@?]*\?\w+=).*@", r"\1@", url).replace("://@", "://")

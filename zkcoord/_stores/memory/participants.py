@@ -49,15 +49,19 @@ class MemoryParticipantBackend:
         """
         with _request(connection, "join"):
             snapshot = _snapshot(connection.store, name)
+            # An edit has the member's id (`owner`), the `old` and the `new` text, and the member's description
+            # (`data`). The condition limits the sum of the costs of certain strings in the list.
             may_append = (
                 match in snapshot.text
                 and entry.owner not in snapshot.text
                 and condition.is_met_by(snapshot.text)
             )
             if not snapshot.owner and header:
+                # An earlier list that has expired may have left its descriptions.
                 connection.store.lock_state(name).descriptions.clear()
                 text_before = header
             elif snapshot.owner == SHARED_OWNER and may_append:
+                # The list ends with `PARTICIPANTS_END`, so the entry goes before that.
                 text_before = snapshot.text.removesuffix(PARTICIPANTS_END)
             else:
                 return snapshot
@@ -105,6 +109,7 @@ class MemoryParticipantBackend:
     ) -> bool:
         """Delete the list and all descriptions if the list is exactly `text`. Return whether it was."""
         with _request(connection, "close"):
+            # The first two fields of a snapshot are the owner and the text.
             is_same = _snapshot(connection.store, name)[:2] == (SHARED_OWNER, text)
             if is_same:
                 state = connection.store.lock_state(name)
@@ -126,7 +131,11 @@ class MemoryParticipantBackend:
 
 @contextmanager
 def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
-    """Run the ``with`` block as one atomic request, and then report the reply to the pool."""
+    """
+    Run the ``with`` block as one atomic request, and then report the reply to the pool, which restarts its timeout.
+
+    `kind` names the request, for a subclass of the store that injects faults.
+    """
     with connection.store.atomic_operation(connection, kind):
         yield
     connection.on_reply()
@@ -135,12 +144,14 @@ def _request(connection: MemoryConnection, kind: str) -> Iterator[None]:
 def _notify(store: MemoryStore, tokens: Mapping[str, int]) -> None:
     """Send each waiter in `tokens` its id and token, if its process listens."""
     for owner, token in tokens.items():
+        # A waiter's process listens on a channel that is named after the first characters of the waiter's id.
         if listener := store.listeners.get(owner[:CHANNEL_CHARS]):
             listener.notifications.put(f"{owner} {token}")
 
 
 def _snapshot(store: MemoryStore, name: str) -> ParticipantsSnapshot:
     """Return the holder's owner and data, with the store's time; an empty snapshot for a free path."""
+    # `lock_state` first drops a holder that has expired.
     holder = store.lock_state(name).holder
     return (
         ParticipantsSnapshot(holder.owner, holder.data.decode(), int(store.wall() * 1e6))

@@ -44,8 +44,10 @@ local now, held = time[1] * 1000000 + time[2], redis.call('get', lock)
 local function digits(number) return string.format('%.0f', number) end
 local function answer(is_changed) return is_changed .. digits(now) .. ' ' .. (held or '') end
 """
-# The start of the scripts that write. ARGV[1] is the span in µs. `fill` replaces the placeholders in a new
-# entry. `save` stores the list, and returns the snapshot; it never shortens the lifetime of the keys.
+# The start of the scripts that write. ARGV[1] is the span in µs. `is_roster` says whether the lock's key has a
+# participant list: its value then begins with the 32 characters of `SHARED_OWNER`. `fill` replaces the placeholders in
+# a new entry; a new token is the clock, but larger than the last token. `save` stores the list, and returns the
+# snapshot; it never shortens the lifetime of the keys.
 _WRITE_PRELUDE = f"""{_READ_PRELUDE}
 local is_roster, token = held and string.sub(held, 1, 32) == '{SHARED_OWNER}', nil
 local function fill(text)
@@ -66,7 +68,9 @@ end
 # Appends an entry. ARGV: the span; the member's id, entry and description; a string that the list must contain; the
 # header for a new list, or ""; and a `CapacityCondition`, as its maximum and then each string with its cost.
 #
-# The reply is a snapshot. If a `Reservation` uses the path, that has `RESERVED_OWNER` as the value.
+# The reply is a snapshot. If a `Reservation` uses the path, that has `RESERVED_OWNER` as the value. The two
+# imported pieces of Lua define `is_reserved`, which checks that. With `with_memory_check`, a join can be refused
+# by a server that might evict held locks.
 _JOIN = with_memory_check(f"""{_WRITE_PRELUDE}
 local _, me, entry, data, match, head, most = unpack(ARGV)
 local function has_room()
@@ -114,6 +118,7 @@ if not is_changed then return answer('0') end
 {_NOTIFY}
 return save()
 """
+# This script renews leases. Where necessary, `_evaluate` checks the server's replicas before it runs such a script.
 LEASING_SCRIPTS.add(_APPLY_EDITS)
 #: Only reads. It has no ARGV, and the reply is a snapshot.
 _SNAPSHOT = f"{_READ_PRELUDE} return answer('0')"
@@ -160,6 +165,7 @@ class RedisParticipantBackend:
         free, begin a list with `header`, unless that is empty. In all other cases, change nothing.
         """
         costs = [word for pair in condition.costs.items() for word in pair]
+        # The entry's `owner` is the member's id, `new` is its text for the list, and `data` is its description.
         values = span_us, entry.owner, entry.new, entry.data, match, header, condition.max_cost, *costs
         return _parse_snapshot(_run(connection, _JOIN, name, *values))
 
@@ -176,6 +182,7 @@ class RedisParticipantBackend:
 
         If any edit applies, notify the waiters in `notified`, which has tokens by id.
         """
+        # An edit is a tuple of the member's id, the old text, the new text and the description.
         words = [word for edit in edits for word in edit]
         return _parse_snapshot(
             _run(connection, _APPLY_EDITS, name, span_us, *words, _notification_lines(connection, notified))
@@ -190,6 +197,7 @@ class RedisParticipantBackend:
 
     def delete_if_unchanged(self, connection: Any, name: str, text: str, owners: Collection[str]) -> bool:
         """Delete the list and all descriptions if the list is exactly `text`. Return whether it was."""
+        # `owners` is not needed here, since one hash has all descriptions.
         return bool(_run(connection, _DELETE_IF_UNCHANGED, name, SHARED_OWNER + text))
 
     def descriptions(self, connection: Any, name: str, owners: Sequence[str]) -> Mapping[str, bytes]:
@@ -203,6 +211,7 @@ class RedisParticipantBackend:
 
 def _notification_lines(connection: Any, notified: Mapping[str, int]) -> str:
     """Return the argument for `_NOTIFY` that sends each waiter its id and token."""
+    # A waiter's process listens on a channel that is named after the first characters of the waiter's id.
     return "\n".join(
         f"{namespace(connection)}wake:{owner[:CHANNEL_CHARS]} {owner} {notified[owner]}" for owner in notified
     )
@@ -211,6 +220,7 @@ def _notification_lines(connection: Any, notified: Mapping[str, int]) -> str:
 def _parse_snapshot(reply: bytes) -> ParticipantsSnapshot:
     """Parse a snapshot that a script has returned."""
     flag_and_time, _, lock_value = reply.decode(errors="replace").partition(" ")
+    # The fields are the owner, the list, the server's clock, and whether the list was written.
     return ParticipantsSnapshot(
         lock_value[: len(SHARED_OWNER)],
         lock_value[len(SHARED_OWNER) :],
@@ -220,8 +230,11 @@ def _parse_snapshot(reply: bytes) -> ParticipantsSnapshot:
 
 
 def _run(connection: Any, script: str, name: str, *values: str | int) -> Any:
-    """Run a script with a lock's three keys, and return its reply, which gives the operation more time."""
+    """Run a script with a lock's three keys, and return its reply."""
+    # `on_node` passes the connection to the lock's server, and the keys of a plain lock. The first two of those are the
+    # lock's own key and that of the last token.
     reply = on_node(connection, name, lambda node, keys: _evaluate(node, script, 3, _keys(*keys[:2]), values))
+    # Report the reply to the pool, which gives an operation with several requests more time after each.
     connection.zkcoord_on_answer()
     return reply
 

@@ -48,7 +48,9 @@ _VARIABLE = re.compile(r"[^/=]+=")
 _SAFE_CHARACTER = r"""(?:[^'"`\\(){}#]|\\[%\w])"""
 #: A sequence of such characters, in or outside quotes.
 _SAFE_TEXT = rf"""(?:{_SAFE_CHARACTER}|'{_SAFE_CHARACTER}*+'|"{_SAFE_CHARACTER}*+")*+"""
-#: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment.
+#: An expansion of the shell whose end is certain: no bracket is inside it, not even in quotes or a comment. The three
+#: forms are ``${…}`` other than a plain ``${NAME}``, ``$(…)``, and backticks. A ``$(…)`` with ``case`` is left out,
+#: since the patterns of ``case`` end with a ")".
 _EXPANSION = re.compile(
     rf"\$\{{(?!\w+\}}){_SAFE_TEXT}\}}|\$\((?![^()]*\bcase\b){_SAFE_TEXT}\)|`{_SAFE_TEXT}`"
 )
@@ -101,21 +103,25 @@ def _shell_words(line: str) -> tuple[list[str], bool]:
     words: list[str] = []
     try:
         for word in lexer:
-            if word not in "(`":  # variables may follow, as in (TOKEN=… make)
+            # Drop the words that only open a subshell or a command, since variables may follow, as in (TOKEN=… make).
+            if word not in "(`":
                 words.append(word)
     except ValueError:  # a quote is open
+        # If the line was cut, the cut may have left the quote open, so the words before it still count.
         return [] if is_whole else words, False
     return words, is_whole
 
 
 def _after_preparation(words: list[str]) -> list[str]:
     """Return the words of a shell line from its first command that does some work; all words if there is none."""
+    # A command starts after "&&" or ";". The lexer joins adjacent punctuation into one word, as in ");".
     starts = [0, *(index + 1 for index, word in enumerate(words[:-1]) if word.strip("()`") in ("&&", ";"))]
     return words[next((index for index in starts if _does_work(words[index : index + _MAX_WORDS])), 0) :]
 
 
 def _does_work(words: list[str]) -> bool:
     """Return whether the first command in `words` does more than prepare the shell or set variables."""
+    # A command that only sets variables reaches a separator, or the end of the words, which counts as ";".
     first = next(dropwhile(_VARIABLE.match, words), ";")
     return first not in _PREPARATION and first.strip("()`") not in ("&&", ";")
 
@@ -132,7 +138,8 @@ def _program_name(words: list[str]) -> str:
         arguments = _after_options(words[1:], letters_with_value)
         options = words[1 : len(words) - len(arguments)]
         if program == "env" and any(re.match(r"-\w*S|--split", option) for option in options):
-            return program  # one word contains the whole command line
+            # With ``-S`` or ``--split-string``, one word contains the whole command line.
+            return program
         return _program_name(arguments[argument_count:]) or program
     return _script(program, words[1:]) if _INTERPRETER.match(program) else program
 
@@ -148,11 +155,14 @@ def _script(program: str, words: list[str]) -> str:
             break
         if option.startswith("--") and "=" in option:
             continue
+        # One word can have several options, as in ``-uWignore``. `value` is the rest of the word behind a letter. A
+        # lone "-" counts as an unknown option.
         for value_start, letter in enumerate(option[1:] or "-", 2):
             value = option[value_start:]
             if letter == "m" and kind in ("python", "pypy"):
                 return value or "".join(words[:1]) or program
             if letter in letters_with_value:
+                # If the value is not in the same word, it is the next one.
                 words = words if value else words[1:]
                 break
             if letter not in flags:

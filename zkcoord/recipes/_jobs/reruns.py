@@ -32,6 +32,7 @@ def wrong_job_warning(path: str, slot: Slot) -> str | None:
     That command would report success, although nothing ran. Return None if there is no such command, it is
     for the job at `path`, or a call has already begun its work.
     """
+    # This is the job's path that a surrounding ``zkcoord run --again`` was given; None if there is no such command.
     rerun_path = job_run_again()
     if rerun_path in (None, path) or claiming_call_ids:
         return None
@@ -45,18 +46,24 @@ def how_to_rerun(path: str, slot: Slot) -> str:
     """
     Return the hint that says how to run a slot again. Its command has the time zone, since a shell may have another.
     """
+    # A slot without a schedule is a named run.
     if slot.schedule is None:
-        # Do not suggest `run --again` here: a server that migrates at its start would keep the job's lock.
+        # Do not suggest `run --again` here. The program may be a server that runs a migration at its start, and the
+        # command would keep the job's lock for as long as that server runs.
         command = shell_command(["zkcoord", "forget", path, "--slot-name", slot.name])
         return (
             f"to run it again, use `{command}` with the job's store in ZKCOORD_HOSTS, and then start the job"
         )
     environment = []
+    # `text` is the schedule as the user wrote it, and `schedule` is the same without its time zone. The job's `plan`
+    # has the zone, or None if the zone does not matter.
     text = slot.text
     zone = slot.plan.zone if slot.plan else None
     if zone and slot.schedule != "day":
         text = f"CRON_TZ={zone} {slot.schedule}"
-    elif zone and os.environ.get("TZ"):  # The plan of a daily slot has only the offsets of its zone.
+    # For the schedule "day", the plan has only the zone's offsets from UTC, so take the name from TZ. `intended_zone`
+    # returns the zone that TZ is meant to name if the C library cannot read it, and otherwise None.
+    elif zone and os.environ.get("TZ"):
         environment = [f"TZ={intended_zone() or os.environ['TZ']}"]
     command = shell_command(
         [*environment, "zkcoord", "run", "--slot", text, "--again", path, "--", "COMMAND"]

@@ -4,6 +4,7 @@ afterwards.
 
 A *slot* is one scheduled time or named run of a job, which one of several hosts should do. An *attempt* is one start of
 its work. A slot is *open* while it still needs an attempt. A *forced* slot gets one more attempt even if it has ended.
+A slot's *record* is what the store has about it.
 """
 
 from collections.abc import Iterable
@@ -29,8 +30,11 @@ def reason_not_to_begin(
     """
     if slot.is_forced:
         return SlotState.ASKED if is_paused else None
+    # This is DONE or SKIPPED, or FAILED if no retry is allowed; None if the slot is open.
     if final_state := rules.final_state_of(fields, attempts):
         return final_state
+    # `needs_delay` means that the last attempt has failed by itself, and not because its host was stopped or cut off.
+    # `state_of` returns the slot's state and its number of attempts so far.
     has_failed_meanwhile = needs_delay(fields) and delayed_attempt not in (None, rules.state_of(fields)[1])
     return SlotState.ASKED if is_paused or has_failed_meanwhile else None
 
@@ -58,6 +62,8 @@ def decide_attempt(
         can_be_overtaken: whether the slot is skipped if it has waited for a long run, and a later slot has
             had the lock before it.
     """
+    # `number` is None if the slot has had all its attempts. In an open slot, that means that the host of the last one
+    # has died.
     number = rules.next_attempt(fields, None if slot.is_forced else attempts)
     if can_be_overtaken and rules.is_overtaken(slot, fields, history):
         return SlotState.SKIPPED, 0

@@ -34,11 +34,16 @@ _MAX_DECIMAL_BITS = 2048
 
 
 class RequiredArguments:
-    """The parameters of a function that each caller must give: those without a default that are not `supplied`."""
+    """
+    The parameters of a function that each caller must give: those without a default that are not `supplied`.
+
+    `supplied` names the keyword arguments that zkcoord itself passes to the function, such as the attempt's number.
+    """
 
     def __init__(self, function: Callable[..., Any], supplied: Collection[str]) -> None:
         self._signature = inspect.Signature()
-        # Some built-in functions have no signature, and reading that of an object can run its code.
+        # Some built-in functions have no signature, and reading that of an object can run its code. `ignoring_errors`
+        # suppresses any `Exception`, except one from a signal handler.
         with signals.ignoring_errors():
             self._signature = signature_of(function)
         self._names = [
@@ -63,10 +68,12 @@ class RequiredArguments:
 
 def other_tenant_message(path: str, digest: str | None, last: JobAttempt | None, now: float) -> str | None:
     """Return the message for a skipped call with `digest`, if the `last` attempt at its slot had other arguments."""
+    # SKIPPED means that a later slot has run instead, so no call has done the work of this one.
     if digest is None or last is None or last.state is SlotState.SKIPPED:
         return None
     if last.arguments_digest in (None, digest):
         return None
+    # `took` is the attempt's duration; None while it runs, and if its host has died.
     if now > last.began + (last.took or 0.0) + _DIGEST_VALID_S:
         return None
     template = f"{path}/{{tenant}}"
@@ -115,6 +122,8 @@ def _primary_key(value: Any) -> Iterable[object]:
     if django_model is not None and issubclass(kind, django_model):
         fields = getattr(kind._meta, "pk_fields", [kind._meta.pk])  # composite keys came with Django 5.2
         return [vars(value).get(field.attname) for field in fields]  # `pk` would load a deferred field
+    # SQLAlchemy gives each mapped class this attribute.
     if inspect.getattr_static(kind, "_sa_class_manager", None) is not None:
-        return sys.modules["sqlalchemy"].inspect(value).identity or ()  # an attribute may have expired
+        # `identity` is the stored key. Reading the key's attributes could run a query, since they may have expired.
+        return sys.modules["sqlalchemy"].inspect(value).identity or ()
     return ()

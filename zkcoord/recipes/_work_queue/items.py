@@ -4,7 +4,8 @@ The names of a work queue's items, and a consumer's cache of them, from which it
 
 An item is a znode in the directory of its priority. Its name has all that is needed to order and pick items, so a
 consumer only lists the names. A *listing* is one read of a znode's children, or the cache that keeps the result. To
-*claim* an item is to reserve it for one consumer. An item is *due* once its delay has passed.
+*claim* an item is to reserve it for one consumer. An item is *due* once its delay has passed. A listing
+is *due* when the children should be read again.
 """
 
 import math
@@ -87,6 +88,7 @@ class ChildrenCache:
 
     def close(self) -> None:
         """Remove the watch."""
+        # The attribute is missing if `__del__` runs after `__init__` was interrupted.
         if client := vars(self).get("_watching"):
             self._watching = None
             unwatch(self.path, self._watch_callback, client=client)
@@ -120,6 +122,8 @@ class ChildrenCache:
         Raises:
             NoNodeError: the znode does not exist.
         """
+        # `run` lets the callers take turns. It calls its second argument only if the first still returns True at
+        # this caller's turn. `call_options` limits the wait.
         self._shared_read.run(
             partial(self._is_due, since, clock.now()),
             partial(self._list_children, call_options),
@@ -130,11 +134,13 @@ class ChildrenCache:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
+        # `Coordinator.of` returns the coordinator that the ``client`` option stands for.
         client = Coordinator.of(call_options.get("client"))
         try:
             reply = children_and_stat(self.path, self._watch_callback, **call_options)
         finally:
-            self._watching = client  # only now: `close` may have been called meanwhile
+            # Set this after the request, so that the new watch is known even if `close` was called meanwhile.
+            self._watching = client
         if reply is None:
             raise NoNodeError
         pause_s = min(LISTING_PAUSE_FACTOR * (clock.now() - began), MAX_LISTING_PAUSE_S)
@@ -189,10 +195,13 @@ class ChildrenCache:
             ):
                 if listing._stamp == _stamp_of(stat, client) and not listing.is_outdated:
                     listing._listed_at = max(listing._listed_at, began)
+                    # `_due_at` counts from the end of the pause, so move that, too.
                     listing._pause_ends_at = max(listing._pause_ends_at, began)
+                # The names may have changed. Drop the stamp, unless a newer listing has replaced it meanwhile.
                 elif listing._stamp is stamps[listing]:
                     listing._stamp = None
 
+        # The callers take turns, and `compare` runs only if `aged` still finds a listing at this caller's turn.
         shared.run(aged, compare, call_options)
 
     def _is_due(self, since: float, now: float) -> bool:
@@ -223,6 +232,7 @@ class ChildrenCache:
             if entry.due_ms <= now_ms and entry.name not in done and entry.name not in busy
         )
         candidates = list(islice(free_entries, spread))
+        # A random choice keeps consumers from all trying to claim the same item.
         return random.SystemRandom().choice(candidates) if candidates else None
 
     def has_known_free_item(self, busy: set[str]) -> bool:

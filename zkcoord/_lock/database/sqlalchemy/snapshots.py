@@ -32,8 +32,11 @@ def date_from_first_statement(connection: Any) -> None:
     Another lock may be acquired before that statement, and the snapshot is then not older than that lock.
     """
     sqlalchemy = sys.modules["sqlalchemy"]
-    if not query_has_snapshot(connection):  # a listener may have read
-        with suppress(sqlalchemy.exc.InvalidRequestError):  # 2.0.36, for an engine from ``execution_options``
+    # The transaction can have a snapshot already, if a listener of the program has run a query at its beginning.
+    if not query_has_snapshot(connection):
+        # SQLAlchemy 2.0.36 refuses the listener for an engine from ``execution_options``. The recorded time then stays
+        # as it is.
+        with suppress(sqlalchemy.exc.InvalidRequestError):
             # SQLAlchemy ignores a listener that is added twice.
             sqlalchemy.event.listen(connection, "before_cursor_execute", _record_first_statement)
             record_begin(connection, inf)
@@ -68,5 +71,8 @@ def check_snapshot(connection: Any, granted_at: float) -> None:
 def query_has_snapshot(connection: Any) -> bool:
     """Return whether the database says that a transaction may not see later commits."""
     driver = connection.connection.dbapi_connection
+    # The query bypasses SQLAlchemy, so invalidate the connection after a cancellation or Ctrl-C, as SQLAlchemy would.
     with invalidate_if_cancelled(connection):
+        # At SERIALIZABLE, the result is False: MySQL then reads the newest rows, and PostgreSQL refuses a commit that
+        # an old snapshot would make wrong.
         return has_snapshot(driver, connection.dialect.name, trusts_serializable=True)

@@ -96,6 +96,7 @@ class _Condition(BriefMutex):  # type: ignore[misc, unused-ignore]
         self._waiters.append(waiter)
         try:
             self.release()
+            # `get_until` takes an item from the queue, or raises `Empty` at that time.
             clock.get_until(waiter, None if timeout is None else clock.now() + timeout)
         except Empty:
             pass
@@ -122,12 +123,14 @@ class QuickHandler(SequentialThreadingHandler):
 
     def dispatch_callback(self, callback: Any) -> None:
         """Call zkcoord's watchers directly, because they never block, and all others on kazoo's callback thread."""
+        # zkcoord's watchers have the attribute `is_quick`.
         if not getattr(callback.func, "is_quick", False):
             SequentialThreadingHandler.dispatch_callback(self, callback)
             return
         try:
             callback.func(*callback.args)
         except Exception as error:
+            # Under gevent, pass a signal handler's exception on to the program.
             signals.forward_to_main_greenlet(error)
             log.exception("watch.failed", watcher=repr(callback.func))
 
@@ -137,9 +140,12 @@ class QuickHandler(SequentialThreadingHandler):
 
         Under gevent, a greenlet that a forked child has inherited is suspended here for good.
         """
+        # This flag is set once zkcoord has adapted to gevent's patches.
         if not green.has_adopted_patches:
             return QuickHandler._select(self, *args, **kwargs)
-        greenlets.mark_as_own()  # also the connection's thread of a borrowed client
+        # Mark the calling greenlet as one of zkcoord's, so that it stops in a forked child. Doing so here also covers
+        # the connection's thread of a client that the program has created.
+        greenlets.mark_as_own()
         try:
             return QuickHandler._select(self, *args, **kwargs)
         finally:
@@ -159,6 +165,7 @@ class QuickHandler(SequentialThreadingHandler):
 
 def is_unmodified(handler: object) -> bool:
     """Whether a handler can become a `QuickHandler` without losing anything: its class is kazoo's, and not patched."""
+    # A patch would have replaced `select` by a function whose globals are those of another module.
     defining_module = getattr(SequentialThreadingHandler.select, "__globals__", {}).get("__name__")
     return (
         type(handler) is SequentialThreadingHandler
@@ -187,7 +194,9 @@ class OwnedClientHandler(QuickHandler):
     def __init__(
         self, connect_timeout_s: float, new_context: Callable[[], ssl.SSLContext | None] | None = None
     ) -> None:
-        if green.threads_are_greenlets():  # both classes may be older than gevent's patches
+        # kazoo's class and this one may have been defined before gevent's patches, and then have a queue and a sleep
+        # function that are not patched.
+        if green.threads_are_greenlets():
             vars(self).update(queue_impl=_GreenCallbackQueue, sleep_func=clock.sleep)
         super().__init__()
         self.connect_timeout_s = connect_timeout_s
@@ -229,6 +238,7 @@ class OwnedClientHandler(QuickHandler):
                 return connect_encrypted(self._new_context, address, self._host, timeout_s, tcp_s=tcp_s)
             return super().create_connection(*args, **kwargs | {"timeout": tcp_s})
         finally:
+            # Under gevent, a greenlet that a forked child has inherited is suspended here for good.
             greenlets.stop_if_inherited()
 
     def select(self, *args: Any, **kwargs: Any) -> Any:
@@ -241,9 +251,11 @@ class OwnedClientHandler(QuickHandler):
         # Once the session is established, kazoo waits on two sockets: for replies, and for new requests.
         if len(args[0]) > 1:
             self._is_connecting = False
+        # Without a fourth argument, there is no timeout to shorten.
         if not self._is_connecting or len(args) != 4:
             return super().select(*args, **kwargs)
-        # Wait in parts, so that stopping the client does not have to wait for all of them.
+        # `timeout_multiplier` is 1, or more once a majority of the servers has been too slow to make a session. Wait in
+        # parts, so that stopping the client does not have to wait for all of them.
         for _ in range(self.servers.timeout_multiplier):
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
             if not self.needs_session() or any(ready):

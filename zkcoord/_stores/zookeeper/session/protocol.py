@@ -33,8 +33,9 @@ CREATE2 = 15
 REMOVE_WATCHES = 18
 CREATE_CONTAINER = 19
 
-#: Error codes. No server sends CONNECTION_LOSS: it replaces a reply that will not come. The third argument of
-#: the callback is then 1 if the request may have been sent, else 0.
+#: Error codes. The callback for a reply gets the error code, the received bytes and the offset of the body. No server
+#: sends CONNECTION_LOSS: it replaces a reply that will not come. The callback's third argument is then 1 if the request
+#: may have been sent, else 0.
 CONNECTION_LOSS = -4
 UNIMPLEMENTED = -6
 NO_NODE = -101
@@ -159,6 +160,7 @@ def unpack_created(data: bytes, offset: int) -> tuple[str, int, int]:
 
 def unpack_created_zxid(data: bytes, offset: int) -> int:
     """Return the czxid from the reply to a CREATE_CONTAINER."""
+    # The stat follows the path, and begins with the czxid.
     offset += 4 + _INT.unpack_from(data, offset)[0]
     return int.from_bytes(data[offset : offset + 8])
 
@@ -177,12 +179,15 @@ def unpack_deleted_children(data: bytes, offset: int) -> int:
     """Return how many children of a node were ever deleted, from its stat: ``cversion`` counts creates and deletes."""
     changes = _INT.unpack_from(data, offset + _CVERSION_OFFSET)[0]
     present = _INT.unpack_from(data, offset + _CHILD_COUNT_OFFSET)[0]
+    # `changes` is creates plus deletes, and `present` is creates minus deletes. The modulus allows for an overflow of
+    # ``cversion``.
     return int((changes - present) // 2 % DELETED_COUNT_MODULUS)
 
 
 def unpack_directory_stat(data: bytes, offset: int) -> DirectoryStat:
     """Return what a stat says about a node's children and data."""
     count = _INT.unpack_from(data, offset + _CHILD_COUNT_OFFSET)[0]
+    # The fields are the number of children, the number of deleted children, and the mzxid.
     return DirectoryStat(count, unpack_deleted_children(data, offset), _ZXIDS.unpack_from(data, offset)[1])
 
 
@@ -200,11 +205,13 @@ def unpack_zxids(data: bytes, offset: int) -> tuple[int, int]:
 def stat_offset_after_children(data: bytes, offset: int) -> int:
     """Return where the stat begins in the reply to a GET_CHILDREN2."""
     names = unpack_children(data, offset)
+    # The stat follows the number of names, and each name with its length.
     return offset + 4 + 4 * len(names) + len("".join(names).encode())
 
 
 def unpack_node(data: bytes, offset: int) -> tuple[bytes, int]:
     """Return a node's data and the session that owns it from the reply to a GET_DATA."""
+    # The length is -1 for a znode without data.
     size = max(0, _INT.unpack_from(data, offset)[0])
     offset += 4
     return data[offset : offset + size], _STAT.unpack_from(data, offset + size)[1]
