@@ -98,6 +98,7 @@ class UpdateQueue:
         writer.unconfirmed_writes[write_id] = (version, value)
         batch = {writer: value}
         for waiting in list(self.updates) if self.first is writer else ():
+            # This also skips the writer, which has an unconfirmed write by now.
             if not waiting.can_join_batch:
                 continue
             try:
@@ -105,8 +106,8 @@ class UpdateQueue:
             except ZkCoordError:  # its caller gets the error when it makes the change itself
                 continue
             waiting.unconfirmed_writes[write_id] = version, new_value
-            # Check again, and only now: a call that stops waiting clears this flag, and then reads
-            # `unconfirmed_writes`. So either it sees this write, or this check sees that it has stopped.
+            # Check again, and only now: a call that stops waiting clears `is_batchable`, and then reads
+            # `unconfirmed_writes`. So either that call sees this write, or this check sees that it has stopped.
             if waiting.is_batchable:
                 batch[waiting] = new_value
                 value = new_value
@@ -145,6 +146,9 @@ class UpdateQueue:
             for write_id, (version_before, result) in update.unconfirmed_writes.copy().items():
                 if write_id in recent_ids:
                     self.mark_applied({update: result})
+                # Each write raises the version by one, so the difference counts the writes since. After any of them,
+                # this write's version check fails. After at most `max_recent`, its id would still be listed if it had
+                # been the first.
                 elif 0 < version - version_before <= max_recent:
                     self.mark_refused([update], write_id)
 

@@ -120,6 +120,7 @@ class ConnectResponse(NamedTuple):
 class AuthPacket(NamedTuple):
     """A login. `auth` holds the credentials, such as ``user:password`` for the scheme ``digest``."""
 
+    # This server ignores `type`.
     type: Int
     scheme: NullableText
     auth: Buffer
@@ -192,6 +193,8 @@ class PathTypeRequest(NamedTuple):
     """The body of addWatch, where `type` is a watch mode, and of checkWatches and removeWatches (a watcher type)."""
 
     path: Text
+    # A watch mode is 0 for persistent, and 1 for recursive, too. A watcher type is 1 for children, 2 for data, 3 for
+    # any.
     type: Int
 
 

@@ -8,8 +8,8 @@ server's number for a write. A *multi* is a request with several writes, and a *
 This module also defines the outputs of the *engine*, which has the server's logic and does no I/O. The engine's
 *driver* (the socket server, or a simulation) carries them out.
 
-Like the real server, this server answers a malformed body with a marshalling error. It only closes the connection if
-the header is too short, or if an auth or SASL packet is malformed.
+Like the real server, this server answers a malformed body with a marshalling error. Decoding closes the connection
+only if the header is too short, or if a connect request, an auth packet or a SASL packet is malformed.
 """
 
 from typing import Any, NamedTuple
@@ -167,6 +167,7 @@ def decode_request(payload: bytes) -> Request:
         if op in (Op.AUTH, Op.SASL):
             raise
         return Request(xid, op, None)
+    # The operation has no body, or is unknown.
     return Request(xid, op, ())
 
 
@@ -178,6 +179,7 @@ def decode_connect(payload: bytes) -> tuple[ConnectRequest, bool]:
     """
     reader = JuteReader(payload)
     request = decode(ConnectRequest, reader)
+    # `readOnly` is an optional last byte, so the client has sent it if any bytes are left.
     return request, reader.offset < reader.end
 
 

@@ -4,8 +4,10 @@ Finds the open transaction that blocks a lock that has no holder, for the comman
 A holder can *fence* a transaction of its own: that transaction then locks the lock's row in ``zkcoord_locks``. The row
 lock outlasts the holder's lease, so nobody can acquire the lock until the transaction ends.
 
+A *probe* is a query for that row lock. The *token* is a holder's fencing number, and *data* describes the holder.
+
 On PostgreSQL, this only reads: a probe with ``FOR UPDATE`` would have to commit, and would keep the row while
-a synchronous standby is down. MySQL logs no such probe, and frees the row when the statement ends.
+a synchronous standby is down. On MySQL, that probe is safe: it is not logged, and frees the row when it ends.
 
 On PostgreSQL, this misses a fence in a savepoint that has been released. If the server refuses the probe,
 ``zkcoord why`` says that nobody holds the lock. That command probes only the path that it was given, not the
@@ -27,10 +29,11 @@ _LASTS_S = 0.1
 #: The statements by name, and the fragments that they include as {name}. The only parameter is :name, the
 #: lock's name in the table.
 _STATEMENTS = {
-    # Fragment: the row of an exclusive lock that was released or has expired.
+    # Fragment: the row of an exclusive lock that was released or has expired. `until` is the end of the lease. The row
+    # of a semaphore or read/write lock has the owner `SHARED_OWNER`.
     "unheld": f"name = :name AND until <= {{now}} AND owner <> '{SHARED_OWNER}'",
-    # MySQL: returns the last holder's token and data if its lease has expired. A release waits for the fence
-    # there, so a released lock needs no probe.
+    # MySQL: returns the last holder's token and data if its lease has expired. A release empties `owner`. On MySQL it
+    # waits for the fence, so a released lock needs no probe.
     "expired": "SELECT token, data FROM zkcoord_locks WHERE {unheld} AND owner <> ''",
     # MySQL: returns a row if no transaction has locked the lock's row.
     "unlocked": "SELECT 1 FROM zkcoord_locks WHERE name = :name FOR UPDATE SKIP LOCKED",
@@ -59,8 +62,10 @@ def find_open_transaction(connection: Any, name: str) -> OpenTransaction | None:
 
     Return None if there is none, or the database does not show it. A transaction counts only if two probes find it.
     """
-    if isinstance(connection, SqlSession):  # SQLite locks its whole file
-        with signals.ignoring_errors():  # this user or server may only read, or lacks a function
+    # A connection to SQLite is no `SqlSession`. SQLite locks its whole file, and has no row locks to find.
+    if isinstance(connection, SqlSession):
+        # Ignore all errors: this user or server may be allowed only to read, or may lack a SQL function.
+        with signals.ignoring_errors():
             if transaction := _probe(connection, name):
                 clock.sleep(_LASTS_S)
                 return transaction if transaction == _probe(connection, name) else None
@@ -71,12 +76,16 @@ def _probe(connection: SqlSession, name: str) -> OpenTransaction | None:
     """Probe once, and return the transaction that has locked the row of the unheld lock, or None."""
 
     def rows(statement: str) -> list[Any]:
+        # `_stored_name` replaces a long or non-ASCII path by its hash. The two wrappers make a missing table give no
+        # rows.
         read = partial(run_if_table_exists, _PROBES.run, connection, statement, {"name": _stored_name(name)})
         return all_rows(read_if_table_in_catalog(connection, "zkcoord_locks", read))
 
     candidates = rows("locked" if connection.is_postgres else "expired")
+    # On PostgreSQL, "locked" has found the row lock already. MySQL needs a second statement for that.
     is_locked = candidates and (connection.is_postgres or not rows("unlocked"))
     return OpenTransaction(*candidates[0]) if is_locked else None
 
 
+#: `_DIALECTS` has the SQL of each kind of driver, of which these statements need the fragment {now}.
 _PROBES = Statements(lambda kind, _: {**_DIALECTS[kind], **_STATEMENTS})

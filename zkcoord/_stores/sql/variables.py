@@ -1,6 +1,7 @@
 """
 Takes snapshots of the variables that the user's connect function reads, so that they can be compared.
 
+A lock's ``client=`` may be a *connect function*, such as ``lambda: connect(dsn)``, which opens a database connection.
 Locks whose functions read equal values share connections, and a value that changes may mean another database.
 """
 
@@ -18,6 +19,7 @@ def copy_dependencies(client: Any) -> list[Any]:
 
     A client that is no function, such as an engine, is its own only dependency.
     """
+    # The values are the function's arguments, and those of its closure and its globals that it reads.
     return [_copied(dependency) for dependency in sources.dependencies_of(client)]
 
 
@@ -25,7 +27,9 @@ def _copied(value: Any) -> Any:
     """Return a copy of a dictionary, and anything else as it is."""
     try:
         return {**value} if isinstance(value, dict) else value
-    except Exception as error:  # a lazy object that cannot be loaded here
+    # `isinstance` loads a lazy proxy object, which may fail here.
+    except Exception as error:
+        # Here and below: an exception that a signal handler has raised must still reach the program.
         signals.reraise_if_from_handler(error)
         return value
 
@@ -38,6 +42,8 @@ def fingerprint(setting: object) -> object:
     The text of such an object would not do, since it may hide a password or URL.
     """
     if type(setting) is dict:
+        # If the whole dictionary cannot become JSON, take its entries one by one, with the value's id as the last
+        # resort.
         return _as_json(setting) or tuple(
             _as_json({name: value}) or id(value) for name, value in setting.items()
         )

@@ -75,6 +75,8 @@ class Page:
         self.selected_line = max(0, min(self.selected_line, len(lines) - 1))
         chosen = lines[self.selected_line] if lines else None
         self.chosen = chosen if isinstance(chosen, LockRow | Member) else None
+        # Scroll as little as possible: up to the selected line or to fill the screen, or down until the selected line
+        # is the last one on it.
         self.first_visible_line = max(
             self.selected_line - height + 1,
             min(self.first_visible_line, self.selected_line, max(0, len(lines) - height)),
@@ -125,6 +127,7 @@ class Controls:
         offsets |= {"home": -all_lines, "g": -all_lines, "end": all_lines, "G": all_lines}
         if key in offsets:
             page.selected_line = max(0, page.selected_line + offsets[key])
+            # Otherwise `scroll_to_selection` would move the selection back to that lock or member.
             page.chosen = None
         return key in offsets
 
@@ -186,6 +189,8 @@ class Controls:
         elif not holders[0].holds:
             self.message = "this is a waiter: choose a holder"
         elif is_reservation([holders[0]]):
+            # A reservation is held by a name instead of a process, and cannot be broken. The hint says what ends it
+            # instead; None means that the hint is for the first member.
             self.message = f"this is a reservation: {break_alternative_hint([holders[0]], None)}"
         else:
             self.pending_action = PendingAction(verb, holders[0])
@@ -212,6 +217,7 @@ class Controls:
                 self.confirmed_action = replace(self.pending_action, reason=typed.strip() or None)
                 self.pending_action = None
             else:
+                # Escape cancels the action, as it does at the confirmation.
                 self._handle_confirmation(key)
             return
         if key == "backspace":
@@ -224,6 +230,7 @@ class Controls:
 
     def passes_filters(self, row: LockRow, deadlocked: frozenset[str] = frozenset()) -> bool:
         """Return whether the list of locks shows a row. `deadlocked` has the paths of the locks in a deadlock."""
+        # The first page is the list of locks. `row.text` has the row's searchable text in lower case.
         text = self.pages[0].search_text
         return (
             not (self.only_held and not row.holders)

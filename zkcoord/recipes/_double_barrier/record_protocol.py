@@ -51,13 +51,22 @@ class RecordProtocolMember(BarrierMember):
         with self._follow_tree(deadline) as trees:
             for tree in trees:
                 barrier_node = tree[""] if tree else None
+                # A member's child is named `ALIVE_PREFIX` plus its id. `ids_in` returns the ids in such names.
                 member_node = tree.get(ALIVE_PREFIX + self._member_id) if tree else None
+                # A missing znode gives the initial state. A record with another number of members raises an error.
                 state = self._decode(barrier_node)
+                # If this member has no child in the current session, this creates one, and returns False. That
+                # change brings the next tree.
                 if not self._ensure_member_node(barrier_node, member_node, deadline):
                     continue
+                # `has_joined` tells the caller that this member has been counted for the next round.
                 self.has_joined |= self._member_id in state.members
+                # This is 0 until a round has begun with this member. It raises `BarrierBrokenError` if that round
+                # is broken already.
                 if number := self._round_in(state):
                     return number
+                # The new state has this member and lacks dead ones, and begins the round if it is full. None means
+                # that this member only has to wait.
                 if new_state := state.after_enter(self._member_id, ids_in(tree, ALIVE_PREFIX) - failed_ids):
                     self._write(barrier_node, new_state, deadline)
         return None
@@ -69,8 +78,10 @@ class RecordProtocolMember(BarrierMember):
         while True:
             barrier_node = znodes.get(self._path, client=self._client, timeout=GIVE_UP_TIMEOUT_S)
             state = self._decode(barrier_node)
+            # None means that this member is not listed, or that the round has begun.
             if (new_state := state.after_withdraw(self._member_id)) is None:
                 return state.round_of(self._member_id)
+            # If the write gets no reply, the next read shows whether it was applied.
             with ignoring_lost_reply():
                 self._write(barrier_node, new_state, Deadline(GIVE_UP_TIMEOUT_S))
 
@@ -80,6 +91,7 @@ class RecordProtocolMember(BarrierMember):
             for tree in trees:
                 barrier_node = tree and tree[""]
                 state = self._decode(barrier_node)
+                # The outcome is None while this member is still in the round.
                 if outcome := state.outcome(number, self._member_id):
                     return outcome
                 if new_state := self._state_after_leave(state, tree, deadline):
@@ -101,6 +113,7 @@ class RecordProtocolMember(BarrierMember):
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
         """Return the state to write for this member's wish to leave; None if it only has to wait."""
+        # A subclass overrides this method and the next. It lists the children again, and needs `deadline` for that.
         return state.after_leave(self._member_id, ids_in(children, ALIVE_PREFIX))
 
     def _state_after_break(self, state: BarrierState) -> BarrierState:

@@ -57,17 +57,22 @@ class AsyncQueueLayout:
         """
         if directory in self._existing_directories:
             return
+        # The kind of record, and the version of its format.
         record = Record(self.path, "work-queue", 2)
         directories = ("items", "claims", "consumers", "dead", directory)
         try:
+            # This creates the znode and the directories where they are missing, and returns the record's fields.
             fields = await znodes.make_async(record, *directories, **self.call_options(deadline))
         except QueueConflictError:
             # It may be a queue of version 1. If it is not, the second call below raises the error again.
             fields = None
         if fields is None:
+            # This replaces a record of version 1 by `record`, marked as "converting", and leaves any other as it
+            # is.
             await begin_conversion_async(record, self.client, deadline)
             fields = await znodes.make_async(record, *directories, **self.call_options(deadline))
         if fields.get("converting"):
+            # This moves the unclaimed items and dead letters of version 1, and then removes the mark.
             await finish_conversion_async(record, self.client, deadline)
         self._existing_directories.add(directory)
 
@@ -94,8 +99,10 @@ class AsyncQueueLayout:
     async def put_many(self, items: dict[str, bytes], deadline: Deadline) -> None:
         """Create items of one priority, by name, in one transaction. If that is too large, send nothing."""
         writes = Coordinator.of(self.client).client.transaction()
-        # The server appends the sequence numbers before it logs the transaction.
+        # `writes` is only measured, never sent. Its names get ten more digits, since the server appends the
+        # sequence numbers before it logs the transaction.
         self.add_to_transaction({f"{name}{0:010d}": data for name, data in items.items()}, writes)
+        # This raises `ConfigError` if the transaction is too large. The text begins the message.
         check_transaction(f"split this batch of {len(items)} items: with their paths, it", writes)
         await self._create_items(items, deadline)
 
@@ -124,12 +131,16 @@ class AsyncQueueLayout:
             try:
                 if maybe_applied:
                     names = await znodes.children_async(f"{self.path}/{directory}", **call_options)
+                    # `item_prefix_of` removes the sequence number. One item is proof enough, since a transaction
+                    # creates all or none.
                     if any(item_prefix_of(name) in items for name in names or ()):
                         break
+                # This calls `write` with a new transaction, and commits it. It returns False if a znode is missing.
                 if await znodes.transaction_async(write, **call_options):
                     break
                 self.forget_directories()  # the directory was deleted
             except ConnectionLostError as error:
+                # An error's `maybe_applied` says that its request may have taken effect, although no reply came.
                 maybe_applied = maybe_applied or error.maybe_applied
                 error.maybe_applied = maybe_applied
                 if deadline.is_over:

@@ -34,6 +34,7 @@ class LeaseGroup:
 
     def __init__(self, server: LeaseServer, record: RecordFormat, id: str) -> None:
         self._server = server
+        # `record` has the group's path, and the format by which its stored data are recognized as a group's.
         self._record = record
         self.persistent_entry = LeaseGroupMember(server, record, id)
 
@@ -53,9 +54,12 @@ class LeaseGroup:
         """
         server = self._server
         path = self._record.path
+        # `read` returns a snapshot of the group. `checked` raises the conflict that the read has found, if any.
         members = (
             (run_with_retries(server, GroupReader(server, path).read, deadline.remaining())).checked().members
         )
+        # Without members, the path may belong to a *recipe* of another kind, such as a job; this then raises.
+        # `own_lock_path` exempts the group's own lock.
         if not members:
             LeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(
                 self._record, deadline, own_lock_path=path
@@ -71,7 +75,8 @@ class _GroupPolls(PolledChanges):
     """
     Polls a group, and yields its members by id.
 
-    It also yields if nothing has changed, since that clears the `problem` that the watch reports after a failed poll.
+    It also yields if nothing has changed. After a failed poll, the watch that iterates over this reports a `problem` to
+    the user, and only the next yield clears that.
     """
 
     def __init__(self, server: LeaseServer, path: str) -> None:
@@ -80,6 +85,7 @@ class _GroupPolls(PolledChanges):
         self._group_reader = GroupReader(server, path)
 
     def __iter__(self) -> Iterator[Any]:
+        # The base class yields at once, and then at a fixed interval until `close` is called.
         for _ in super().__iter__():
             snapshot = run_with_retries(self._server, self._group_reader.read, LeaseStore.request_timeout_s)
             yield snapshot.checked().members

@@ -36,7 +36,9 @@ _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 #: In a tree, most ephemeral znodes only say that a process is there. Those with these endings count as keys.
 _KEY_NAME = re.compile(r"(leader|master|primary|controller|active|owner|lock|mutex)\Z", re.IGNORECASE)
 
-#: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing.
+#: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing. The
+#: fields are the name's marker (such as ``lock-``), the kind of member, the sequence number and the *dialect*,
+#: which names a lock's format.
 _LEASE_PARSED_NAME = ParsedName("", "permit", 0, "kazoo")
 _KEY_PARSED_NAME = ParsedName("", "key", 0, "ephemeral")
 
@@ -47,8 +49,10 @@ def read_any_lock(client: KazooClient, path: str, deadline: Deadline) -> tuple[M
 
     The path may be an ordinary lock, a semaphore of kazoo or Curator, or any ephemeral znode, which counts as a key.
     """
+    # `read_queue` returns the members of an ordinary lock, oldest first.
     if members := read_queue(client, path, timeout=deadline):
         return members
+    # `reply_if_readable` waits for the reply. It returns None if the znode is missing, or may not be read.
     children = reply_if_readable(client.get_children_async(path), deadline) or []
     if "leases" in children:
         return _curator_semaphore(client, path, deadline)
@@ -88,13 +92,16 @@ def iter_all_locks(
         """Return whether a znode without members may be a key, an unused semaphore, or a semaphore of kazoo."""
         return not children or any(map(_LEASE_NAME.fullmatch, children))
 
+    # A batch has the names of the children by path, for directories with members and for those that `also` accepts.
     for batch in walk_batches(client, root, deadline, unreadable, also=may_be_listed):
         leaves = [path for path in batch if not batch[path]]
+        # A root that the user has named counts whatever its name is, unless it is "/".
         keys = [path for path in leaves if path == root != "/" or _KEY_NAME.search(path)]
         views = [
             *locks_in(client, batch, deadline, with_waiters=with_waiters),
             *_kazoo_semaphores(client, batch, deadline),
             *_read_keys(client, keys, deadline),
+            # A `LockView` has the path, the dialect, the members, the number of waiters, and a semaphore's limit.
             *(LockView(path, "semaphore", (), 0, limit) for path, limit in idle_limits(leaves).items()),
         ]
         yield from sorted(views, key=lambda view: view.path.split("/"))
@@ -102,10 +109,12 @@ def iter_all_locks(
 
 def _read_keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Iterator[LockView]:
     """Yield a lock with one holder for each of the paths that is an ephemeral znode, and not a member of a queue."""
+    # `read_members` takes pairs of a directory and a name. It returns the data and stat of those that exist.
     paths_by_member_key = {(path.rpartition("/")[0] or "/", path.rpartition("/")[2]): path for path in paths}
     for member_key, (data, stat) in read_members(client, paths_by_member_key, deadline).items():
         _, name = member_key
         if stat.ephemeralOwner and parse_member(name) is None:  # a member of a queue may only be waiting
+            # True means that the member holds the lock.
             holder = member_from_znode(
                 paths_by_member_key[member_key], name, _KEY_PARSED_NAME, True, data, stat
             )
@@ -117,6 +126,7 @@ def _kazoo_semaphores(
 ) -> Iterator[LockView]:
     """Yield the kazoo semaphores that have holders or waiters. `batch` has the children of some znodes by path."""
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
+    # `read_each` sends the requests in batches, and yields each path with its future reply.
     for lock_path, reply in read_each(
         client, list_children, [path + KAZOO_SEMAPHORE_LOCK_SUFFIX for path in leases]
     ):
@@ -132,6 +142,7 @@ def _kazoo_semaphores(
             member_from_znode(*member_key, _LEASE_PARSED_NAME, True, *node)
             for member_key, node in lease_nodes.items()
         ]
+        # A member's token is the id of the transaction that created its znode, so this puts the oldest first.
         holders.sort(key=lambda holder: holder.token)
         waiters = (
             [_as_waiter(member) for member in read_queue(client, lock_path, timeout=deadline)]
@@ -148,8 +159,8 @@ def _curator_semaphore(client: KazooClient, path: str, deadline: Deadline) -> tu
         member for member in read_queue(client, f"{path}/leases", timeout=deadline) if member.kind == "permit"
     ]
     waiters = read_queue(client, f"{path}/locks", timeout=deadline) if leases else ()
-    # The first waiter creates its lease at once, and keeps the inner lock until a permit is free. So that lease is not
-    # a holder yet.
+    # The first waiter creates its lease at once, and keeps the inner lock until a permit is free. So the newest lease
+    # is not a holder yet if that waiter's session has created it after joining the inner lock, as the tokens show.
     if waiters and leases[-1].session == waiters[0].session and leases[-1].token > waiters[0].token:
         leases.pop()
     return (*leases, *map(_as_waiter, waiters))

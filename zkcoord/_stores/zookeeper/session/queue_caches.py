@@ -109,6 +109,7 @@ class QueueCaches:
 
 def _cache_key(queue_requests: CacheUser) -> tuple[str, bool]:
     """Return the key of a waiter's cache: the directory, and whether the lock is a semaphore."""
+    # `weight` is the number of permits that a semaphore's member takes, and 0 for other locks.
     return queue_requests.directories[0], bool(queue_requests.spec.rule.weight)
 
 
@@ -162,14 +163,21 @@ class _CachedQueue:
         self._next_round = []
         if not self._round:
             return
+        # The cache and its watches do not outlast a reconnect.
         if self._connection_count != self._session.connection_count:
             self._connection_count = self._session.connection_count
             self.forget()
         own_names = [request.name for request in self._round]
         cache = self._cache
+        # `add_own_members` appends the waiters' new members. It returns False at a gap in the sequence numbers, where
+        # the cache may lack another member.
         if cache is not None and cache.add_own_members(own_names):
+            # `up_to` returns the members from the front of the queue up to this one.
             unwatched = [name for name in cache.up_to(own_names[-1]) if name not in self._watch_callbacks]
+            # Use the cache only if watching the members of other sessions costs no more than a list.
             if _NAMES_PER_WATCH * sum(map(self._is_foreign, unwatched)) <= len(cache):
+                # A request has the operation, its body, the callback for the reply, and a watch or None. The callback
+                # gets the error code, the received bytes, and the offset of the reply's body in them.
                 read_stat: Request = protocol.EXISTS, protocol.pack_read(self._directory), self._on_stat, None
                 self._send([*map(self._watch, unwatched), read_stat])
                 return
@@ -178,6 +186,7 @@ class _CachedQueue:
     def _is_foreign(self, name: str) -> bool:
         """Return whether a member belongs to no acquire or hold of this session."""
         path = f"{self._directory}/{name}"
+        # `pending_creates` is keyed by a member's path without the sequence number, and `holds` by the whole path.
         return path[:-SEQUENCE_DIGITS] not in self._state.pending_creates and path not in self._state.holds
 
     def _on_stat(self, code: int, data: bytes, offset: int) -> None:
@@ -187,6 +196,7 @@ class _CachedQueue:
             self._end_round(None)
             return
         stat = protocol.unpack_directory_stat(data, offset)
+        # The stat shows whether the cache has missed a delete or a change of the limit.
         if cache.is_current(stat, [request.name for request in self._round]):
             self._misses = 0
             self._end_round(cache, stat.children)
@@ -201,6 +211,8 @@ class _CachedQueue:
         if it is not, if the directory may be a job, or if its data do not fit the kind of lock.
         """
         self._misses += 1
+        # At every third miss in a row, this lock's waiters bypass the cache for their next lists. The more misses, the
+        # more lists.
         if not self._misses % _MISSES_BEFORE_BYPASS:
             self._round[0].local_contenders.uncached_lists_left = min(self._misses, _MAX_UNCACHED_LISTS)
         limit = None
@@ -209,12 +221,15 @@ class _CachedQueue:
         def on_data(code: int, data: bytes, offset: int) -> None:
             nonlocal limit, data_zxid
             if not code:
+                # The limit is None if the znode has no data, and 0 if its data are not a limit.
                 limit = decode_limit(protocol.unpack_node(data, offset)[0])
+                # This is the stat's mzxid: the transaction that last wrote the data.
                 data_zxid = protocol.unpack_zxids(data, offset)[1]
 
         def on_children(code: int, data: bytes, offset: int) -> None:
             children = () if code else protocol.unpack_children(data, offset)
             self._cache = None
+            # A scheduled job's znode has a child with the name `JOB_LOCK_NAME`. Only a semaphore has a limit.
             if not code and JOB_LOCK_NAME not in children and bool(limit) == self._has_limit:
                 stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, offset))
                 if stat.data_zxid == data_zxid:
@@ -250,6 +265,7 @@ class _CachedQueue:
 
         `count` is the number of all children. Without a cache, or after a reconnect, send each waiter's own requests.
         """
+        # This leaves out the members behind the round's last waiter.
         children = () if cache is None else cache.children(self._round[-1].name, count)
         for request in self._round:
             queue_requests = request.queue_requests
@@ -260,7 +276,11 @@ class _CachedQueue:
                 continue
             if request.is_watched:
                 self.watchers[queue_requests] = None
+            # The 0 is the index of the queue among the lock's directories.
             listed = m.ChildrenListed(request.prefix, 0, children, cache.limit, request.is_watched, count)
+            # A message is a function and its three arguments, and the waiter calls it to get the event.
+            # `on_cached_list` records the limit and returns `listed`, or None if the connection has changed since the
+            # request.
             queue_requests.mailbox.put(
                 (queue_requests.on_cached_list, listed, cache.data_zxid, request.connection_count)
             )
@@ -309,4 +329,5 @@ class _CachedQueue:
         """Send `ChildrenChanged` to all `watchers`, and forget them: like a watch, it fires once."""
         watchers, self.watchers = self.watchers, {}
         for queue_requests in watchers:
+            # `event_itself` just returns its first argument to the waiter.
             queue_requests.mailbox.put((event_itself, m.ChildrenChanged(), None, None))
