@@ -23,7 +23,8 @@ from zkcoord.recipes._reservation.records import ReservationRecords
 
 log = get_logger("celery")
 
-#: The ttl that marks a place as that of a running task. This value is stored.
+#: The ttl that marks a place as that of a running task. A run whose time limit is near writes a smaller one. This value
+#: is stored.
 RUN_TTL_MS = 30_125
 
 #: Seconds for which such a place surely lasts after a renewal has begun.
@@ -38,6 +39,7 @@ class PlaceRenewal:
     def __init__(self, place: TaskPlace, ttl_s: float) -> None:
         self.place = place
         self._due_at = clock.now() + _RENEWAL_INTERVAL_S
+        # `ttl_s` is the task's ``unique_ttl``. It limits for how long the place is kept, and does not end the run.
         self._run_deadline = Deadline(ttl_s)
         # Until when the place surely lasts. None before the first renewal, while the place is still the sender's.
         self._valid_until: Deadline | None = None
@@ -51,8 +53,11 @@ class PlaceRenewal:
         the task.
         """
         with suppress(ZkCoordError):  # the first renewal logs the error
+            # Import the modules of the default store (None) before the new thread needs them.
             import_store(None)
+        # Under gevent, `run_restarting` calls the function again if a signal handler's exception has ended it.
         threads.spawn(signals.run_restarting, self._renew_until_end)
+        # `logging_errors` swallows a `ZkCoordError`, or the given class of errors, and logs it under this name.
         with self.place.logging_errors("unique.not_renewed"):
             self._renew(self.place.timeout_s)
 
@@ -76,9 +81,12 @@ class PlaceRenewal:
         """
         place = self.place
         valid_until = Deadline(_MIN_LIFETIME_S)
+        # The new ttl is `RUN_TTL_MS`, or what is left of the time limit if that is less. It is 0 after that limit.
         if not (ttl_s := self._run_deadline.within(RUN_TTL_MS / 1000).limit_s):
             return self.end()
+        # After the first renewal, a place with another ttl was written by somebody else, such as the task's retry.
         expected_ttl_ms = RUN_TTL_MS if self._valid_until else None
+        # `renew` returns None if the task has no place, or if the place's last write had another ttl than expected.
         has_place = (
             ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=expected_ttl_ms)
             is not None
@@ -88,6 +96,7 @@ class PlaceRenewal:
             if not has_place:
                 log.warning("unique.runs_without_place", path=place.path, task_id=place.id)
         self._valid_until = valid_until
+        # A shorter ttl already reaches to the time limit, so no further renewal is needed.
         if not has_place or ttl_s < RUN_TTL_MS / 1000:
             self.end()
 

@@ -39,6 +39,7 @@ class CallbackExecutor:
         self.max_threads = max_threads
         # None in the queue wakes an idle thread, so that it ends.
         self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        # This lock is reentrant, which `_work` needs. Under gevent, it only suits a block that never waits.
         self._lock = BriefMutex()
         self._thread_numbers = count(1)
         self._thread_count = 0
@@ -76,6 +77,8 @@ class CallbackExecutor:
                 is_counted = True  # |
             # Release the lock first: `start` waits for the new thread, on which a finalizer may call `run`.
             name = f"{self._name}-callback-{next(self._thread_numbers)}"
+            # `process.start` returns False if the process is exiting. Under gevent, a signal handler can raise in the
+            # new thread; `run_restarting` then passes the exception to the main greenlet, and calls `_work` again.
             is_started = process.start(
                 threading.Thread(target=signals.run_restarting, args=(self._work,), name=name, daemon=True)
             )
@@ -115,6 +118,7 @@ class CallbackExecutor:
                 callback = None
             if callback is None:  # idle for too long, or woken by `close`
                 with self._lock:
+                    # Stay if the other threads are too few for the unfinished callbacks.
                     if self._unfinished_count >= self._thread_count and not self._queue.empty():
                         continue  # a callback was queued just now
                     # This thread was not counted if Ctrl-C has interrupted its start.
@@ -124,6 +128,7 @@ class CallbackExecutor:
                 callback()
             # Also SystemExit: if this thread ended, later callbacks might never run.
             except BaseException as error:
+                # Under gevent, the error may be a signal handler's. It then goes to the main greenlet, not to the log.
                 if not signals.forward_to_main_greenlet(error):
                     with suppress(BaseException):  # from a logging handler
                         log.exception("callback.failed", callback=repr(callback))
@@ -152,6 +157,7 @@ class RecordWriter(CallbackExecutor):
         """Wait until the records are written, for at most `timeout_s`."""
         written: queue.SimpleQueue[None] = queue.SimpleQueue()
         with suppress(queue.Empty, RuntimeError):  # RuntimeError: the system has no thread left
+            # The only thread works in order, so this marker runs after all records that are queued now.
             if self.is_busy and self.run(partial(written.put, None)):
                 clock.get_until(written, clock.now() + timeout_s)
 

@@ -99,6 +99,7 @@ class CancellableBlock:
             is_sooner = spared_until < self._spared_until
             self._spared_until = min(self._spared_until, spared_until)
         if not self._messages:
+            # This warns, once in a process, if asyncio lacks one of the private details that this module reads.
             asyncio_names.check_asyncio(self._task, _handled_in)
             self._messages = (message,)
             self._cleanup_started_at = clock.now()  # when the time for the cleanup began
@@ -107,6 +108,7 @@ class CancellableBlock:
             )  # the task's number of cancellations at the last check
             _ending_blocks.setdefault(self._task, weakref.WeakSet()).add(self)
             self._cancel_if_due()
+        # Before the first cancellation, `_cancel_if_due` polls anyway. After it, its timer may be too late now.
         elif is_sooner and self._own_cancellations:
             self._cancel_if_due()
 
@@ -170,10 +172,12 @@ class CancellableBlock:
                     self._cancel()
                 else:
                     task.cancel(self._messages[0])
+            # The delay is 0 within a series of cancellations.
             self._timer = loop.call_later(
                 0 if self._repeats % _CANCELS_PER_SERIES else _CANCEL_AGAIN_S, self._cancel_if_due
             )
             return
+        # Rule 1: the first cancellation is still to be made.
         if not self._own_cancellations:
             seen_earlier, self._cancellations_seen = self._cancellations_seen, self._task.cancelling()
             if self._cancellations_seen > seen_earlier:
@@ -185,6 +189,7 @@ class CancellableBlock:
                 return
             self._cleanup_started_at = clock.now()
             self._cancel()
+        # Check again when the time for the cleanup is over. Under rule 4, keep checking after that.
         if self._has_unlimited_cleanup:
             self._timer = loop.call_later(
                 max(self._cleanup_started_at + CLEANUP_S - clock.now(), _CANCEL_AGAIN_S), self._cancel_if_due
@@ -218,7 +223,9 @@ class CancellableBlock:
         handled = list(_handled_by(self._task))
         if any(isinstance(error, GrantLostError) and self._is_own_loss(error) for error in handled):
             return True
-        # The task's count of cancellations is not enough, because one that was swallowed leaves it too high.
+        # The task's count of cancellations is not enough, because one that was swallowed leaves it too high. So a
+        # cleanup must also be evident: another block has cancelled the task, the task handles a `CancelledError`, or it
+        # waits for cancelled tasks.
         return self._task.cancelling() > self._cancellations_before and (
             any(block._own_cancellations for block in _ending_blocks[self._task])
             or any(isinstance(error, asyncio.CancelledError) for error in handled)
@@ -230,6 +237,7 @@ class CancellableBlock:
         waiting = (
             block for block in _ending_blocks[self._task] if block._is_open and not block._own_cancellations
         )
+        # With equal counts, no cancellation of the task lies between the beginnings of the two blocks.
         return next(
             (block for block in waiting if block._cancellations_before == self._cancellations_before), None
         )
@@ -250,6 +258,7 @@ class _WholeTask(CancellableBlock):
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         super().__init__(task)
+        # The block began with the task, so each cancellation that the task has already had falls within it.
         self._cancellations_before = 0
         task.add_done_callback(self.stop_cancelling)
 
@@ -287,12 +296,15 @@ class TaskResultFuture(asyncio.Future[Any]):
         if not self._cancel_requested:
             self._cancel_requested = True
             self._message = msg
+            # With an infinite time, rule 3 does not apply until another cancellation comes.
             self._block.end(msg, spared_until=math.inf)
         elif asyncio_names.ANYIO_CANCEL_MESSAGE in str(msg):
+            # anyio repeats itself. Rule 3 now applies once the worker has had `CLEANUP_S`.
             self._block.end(msg)
         else:
             self._task.cancel(msg)
             if msg and "anyio" in sys.modules:
+                # This warns if anyio has changed its message, so that its repetitions end up in this branch.
                 asyncio_names.check_anyio()
         return True
 
@@ -417,4 +429,5 @@ def _has_forwarded_cancellation(task: asyncio.Task[Any]) -> bool:
     awaited = _awaited_by(task)
     if isinstance(awaited, asyncio.Task):
         return awaited.cancelling() > 0
+    # The future of `asyncio.gather` and `TaskResultFuture` set this attribute when they pass a cancellation on.
     return bool(getattr(awaited, "_cancel_requested", False))

@@ -23,6 +23,8 @@ class AsyncGroupWatch(AsyncConfigWatch):
     """
 
     def __init__(self, store: AsyncGroupStore, on_change: Callable[[Config], object] | None) -> None:
+        # `persistent_entry` is the caller's own entry in the group. Here it only supplies a path and a timeout
+        # error.
         super().__init__(store.persistent_entry.path, on_change)
         self._store = store
 
@@ -52,7 +54,9 @@ class AsyncGroupWatch(AsyncConfigWatch):
 
         For each member's id, `state` has the member's data, its token, and the token of its last change.
         """
+        # The base class keeps the last result of this method in `_config` and `_fingerprint`.
         if self._config is not None and state == self._fingerprint:
             return self._config, state
         newest_token = max((change_token for _, _, change_token in state.values()), default=0)
+        # True is `is_there`: the group counts as existing even without members.
         return Config({quote(id): data for id, (data, _, _) in state.items()}, True, newest_token), state

@@ -32,6 +32,7 @@ class RedisSemaphore(LeaseSemaphore):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
+    # The base class has all behaviour, for Redis and SQL alike. The driver selects the store.
     _driver = DRIVER
 
 
@@ -63,4 +64,5 @@ class RedisReadWriteLock(LeaseReadWriteLock):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
+    # The base class makes `read` and `write` of this class, whose driver selects the store.
     _side = RedisSide

@@ -31,6 +31,7 @@ class AsyncRedisSemaphore(AsyncLeaseSemaphore):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
+    # The base class has all behaviour, for Redis and SQL alike. The driver selects the store.
     _driver = DRIVER
 
 
@@ -62,4 +63,5 @@ class AsyncRedisReadWriteLock(AsyncLeaseReadWriteLock):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
+    # The base class makes `read` and `write` of this class, whose driver selects the store.
     _side = AsyncRedisSide

@@ -36,11 +36,14 @@ def destination_of(engine: Any) -> object:
     creator_dependencies = []
     # SQLAlchemy's default creator has the driver's arguments in its closure.
     if getattr(creator, "__qualname__", "") == "create_engine.<locals>.connect":
+        # `dependencies_of` returns a function's code, and the values of its defaults, closure and globals.
         for dependency in dependencies_of(creator):
             if isinstance(dependency, dict):
-                options |= dependency  # these have ``connect_args``
+                # These are the keyword arguments, which include ``connect_args``.
+                options |= dependency
             elif isinstance(dependency, list | tuple) and engine.name == "sqlite":
-                options["database"] = dependency[0]  # the absolute path
+                # These are the positional arguments. SQLite's first one is the file's absolute path.
+                options["database"] = dependency[0]
     else:
         creator_dependencies = dependencies_of(creator)
     chosen = {

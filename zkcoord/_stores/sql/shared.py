@@ -29,6 +29,7 @@ class SqlSemaphore(LeaseSemaphore):
         ConfigError: an argument is invalid.
     """
 
+    # The base class has all behaviour, for Redis and SQL alike. The driver selects the store.
     _driver = DRIVER
 
 
@@ -55,4 +56,5 @@ class SqlReadWriteLock(LeaseReadWriteLock):
         ConfigError: an argument is invalid.
     """
 
+    # The base class makes `read` and `write` of this class, whose driver selects the store.
     _side = SqlSide

@@ -28,6 +28,7 @@ class AsyncSqlSemaphore(AsyncLeaseSemaphore):
         ConfigError: an argument is invalid.
     """
 
+    # The base class has all behaviour, for Redis and SQL alike. The driver selects the store.
     _driver = DRIVER
 
 
@@ -54,4 +55,5 @@ class AsyncSqlReadWriteLock(AsyncLeaseReadWriteLock):
         ConfigError: an argument is invalid.
     """
 
+    # The base class makes `read` and `write` of this class, whose driver selects the store.
     _side = AsyncSqlSide

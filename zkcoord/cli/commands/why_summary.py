@@ -7,7 +7,10 @@ queue. A *chain* is the list of members that block a lock, directly or through f
 
 On Redis and SQL, a holder has a *lease*: the time for which the store keeps its lock without a renewal. A *reservation*
 has *places*, which are held by names instead of processes. A *key* is a single ephemeral znode that another program
-uses as a lock.
+uses as a lock. A *pause* is a record that blocks a reservation or a rate limit.
+
+To *break* a lock is to take it from its holder, and to *revoke* it is to ask the holder for its release. An *owner* is
+the thread, task or name for which a lock is acquired.
 """
 
 import math
@@ -55,6 +58,8 @@ def summarize_chain(
         has_waiters: whether anybody waits for the lock.
         is_complete: whether all other locks were read, so that no wait can be missing.
     """
+    # A link has an `earlier_step` if the chain has reached its process before. `is_deadlock_certain` is None unless the
+    # link returns to a process in a deadlock, and is False if that deadlock is only possible.
     first_visits = [link for link in links if link.earlier_step is None]
     deadlock_links = [link for link in links if link.is_deadlock_certain is not None]
     # The waits of a holder that is about to lose its lock block nobody for long, and its deadlock ends.
@@ -67,8 +72,11 @@ def summarize_chain(
     if not blockers:
         sentence = "Each of these processes waits for a lock, but no deadlock is known."
         return Summary((sentence,), "check again in a moment", command_for("why", links[0].holder))
+    # Those that are about to lose their lock come first.
     blockers.sort(key=lambda link: not _is_losing_lock(link.holder))
     blocker_set = set(blockers)
+    # A wait is uncertain if it belongs to another owner, and so perhaps not to the holder's work. The chain from the
+    # lock to the blockers leads through the waits of the other links.
     if any(link.is_wait_uncertain for link in links if link not in blocker_set):
         opening = "Perhaps blocked by"
     elif has_waiters or blockers[0].holder.path != links[0].holder.path:
@@ -98,6 +106,7 @@ def _is_broken(holder: Member) -> bool:
 def _is_in_group(holder: Member) -> bool:
     """Return whether a holder is a process in a `Group` on Redis or SQL, which joins again after a break."""
     owner = (json_object(holder.raw) or {}).get("owner")  # `Member.owner` may be shortened
+    # A `Group` is a recipe that lists the live processes of a service. These stores keep them as a lock's readers.
     return holder.kind == "read" and GROUP_OWNER_PATTERN.fullmatch(str(owner)) is not None
 
 
@@ -136,6 +145,8 @@ def _status_text(link: WaitLink, now: datetime, is_complete: bool) -> str:
         return f"is ahead in the queue of {path}"
     age = views.age_s(holder, now)
     held_text = f"holds {path}" if age is None else f"has held {path} for {views.held_text(holder, now)}"
+    # "waits for no lock" is only certain if all locks were read. `possibly_waits_for` has the locks for which the
+    # holder's process waits, although perhaps not for the holder's work.
     caveat = "" if is_complete or link.possibly_waits_for else " among those that were read"
     if client.state == "alive":
         held_text = f"is alive and {held_text}"
@@ -145,6 +156,7 @@ def _status_text(link: WaitLink, now: datetime, is_complete: bool) -> str:
     elif holder.thread:
         thread_or_task = f"thread {holder.thread}"
     if thread_or_task and not link.possibly_waits_for:  # other threads or tasks of its process may well wait
+        # `status_in_sentence` is a phrase such as "waits for /locks/a" or "waits for no lock".
         return f"{held_text}; its {thread_or_task} {link.status_in_sentence}{caveat}"
     return f"{held_text}, and {link.status_in_sentence}{caveat}"
 
@@ -187,6 +199,7 @@ def _hint_and_command(holders: list[Member]) -> tuple[str, str]:
 
 def _summarize_deadlock(deadlock_links: list[WaitLink]) -> Summary:
     """Return the summary of a chain that ends in a deadlock. `deadlock_links` return to a deadlocked process."""
+    # Prefer a certain deadlock.
     link = max(deadlock_links, key=lambda candidate: bool(candidate.is_deadlock_certain))
     holder = link.holder
     is_certain = bool(link.is_deadlock_certain)
@@ -199,7 +212,7 @@ def _summarize_deadlock(deadlock_links: list[WaitLink]) -> Summary:
         f"It {relation} {path_text(holder.path)}, and {'waits' if is_certain else 'may wait'} for"
         f" {format_paths(link.waits_for)}.",
     )
-    # Breaking this lock may not be enough.
+    # Breaking this member's lock may not be enough if there are several cycles, and a waiter has no lock to break.
     if len(deadlock_links) > 1 or link.closes_several_cycles or not holder.holds:
         return Summary(sentences, "see which locks are in the cycle", "zkcoord deadlocks")
     return Summary(sentences, *_deadlock_hint_and_command(holder, is_certain))
@@ -211,6 +224,7 @@ def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
 
     It prefers a cycle without a broken lock, then a certain cycle, then the first.
     """
+    # A step is exact if its wait is certain, not only possible.
     are_certain = [all(step.is_exact for step in cycle) for cycle in cycles]
     broken_holders_by_cycle = [
         [step.blocker for step in cycle if _is_broken(step.blocker)] for cycle in cycles
@@ -232,6 +246,8 @@ def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
         if is_certain
         else "may be a deadlock; another thread may still end it"
     )
+    # Find a holder whose lock can be broken. The last step's blocker comes first, since the table shows it in the
+    # cycle's first row.
     holder = next(
         (step.blocker for step in (cycles[chosen_index][-1], *cycles[chosen_index]) if step.blocker.holds),
         None,
@@ -276,6 +292,7 @@ def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member])
         reason = f" ({pause.note})" if pause.note else ""
         left_s = views.lease_left_s(pause)
         length = "" if left_s is None else f" for another {views.age_text(math.ceil(left_s))}"
+        # The label of a pause reads "paused by NAME".
         sentences.append(f"It is {pause.label}{reason}{length}.")
         return Summary(tuple(sentences), "to end the pause now", command_to_end(pause))
     hint = "after that, check again" if rate_limit.error else "starts end by themselves; to check again"
@@ -293,6 +310,7 @@ def summarize_reservation(holders: tuple[Member, ...]) -> Summary:
             command_for("holders", first),
         )
     if first.kind == "pause":
+        # The label of a pause reads "paused by NAME".
         return Summary((f"The reservation is {first.label}.",), "to resume it", command_to_end(first))
     sentence = "A place needs no process: it ends when it is released or expires."
     return Summary(

@@ -54,9 +54,12 @@ def _password_patterns(url: str) -> Iterator[str]:
     for login in _LOGINS:
         for parts in re.findall(login, url):
             scheme, user, password, host = map(re.escape, parts)
+            # The password exactly as it was given.
             yield f"({user}){password}(?=@)"
-            # Paths lose their double slashes, messages escape characters, and both ends can be truncated.
+            # Paths lose their double slashes, messages escape characters, and both ends can be truncated. So this masks
+            # all between the user and the host, or the rest of the word if the host is cut off.
             yield rf"({scheme}:/+{user})(?:\S+(?=@{host})|{_REST_OF_WORD})"
+            # The start of the URL is cut off, and an ellipsis stands in its place.
             yield rf"(…)\S+(?=@{host})"
     for option, password in re.findall(_QUERY_PASSWORD, url):
         yield f"({option})(?:{re.escape(password)}|{_REST_OF_WORD})"

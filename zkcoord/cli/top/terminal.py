@@ -72,7 +72,9 @@ class Terminal:
         self._drawn: list[ScreenLine] = []  # the lines that are on the screen
         self._size = (0, 0)
         self._modes: list[Any] | None = None  # the terminal's settings to restore
+        # The decoder keeps the start of a character that is split between two reads.
         self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode
+        # From `open` on, these signals interrupt nothing. They are collected, and `wait` handles them.
         self._signal_waiter = SignalWaiter([*TERMINATING_SIGNALS, signal.SIGWINCH, signal.SIGTSTP])
         #: Makes `wait` return. Safe to call from any thread.
         self.wake: Callable[[], None] = self._signal_waiter.wake
@@ -104,11 +106,14 @@ class Terminal:
         Raises:
             Terminated: a signal such as SIGTERM came.
         """
+        # This waits without a timeout. It returns the numbers of the signals, and the inputs that can be read. Both are
+        # empty after `wake`.
         numbers, sources = self._signal_waiter.wait(None, *self._inputs)
         for number in TERMINATING_SIGNALS.intersection(numbers):
             raise Terminated(number)
         if signal.SIGTSTP in numbers:
             self._leave()
+            # This stops the process, and returns when the shell continues it.
             suspend()
             self._enter()
             return []  # keys typed before are gone: reading them would block

@@ -2,8 +2,8 @@
 Watches the members ahead of a waiting acquire, and detects waits that would never end.
 
 A *member* is the znode of one holder or waiter in a lock's queue, and the *predecessor* is the member ahead
-that the acquire watches. A *hold* is a lock that an owner has acquired. The acquire's own members are watched too, in
-case another client deletes them.
+that the acquire watches. An *owner* is the thread, task or name for which a lock is acquired, and a *hold* is a lock
+that an owner has acquired. The acquire's own members are watched too, in case another client deletes them.
 
 A wait would never end behind a task whose event loop the waiting thread blocks, behind the same owner's hold
 through another client, behind a lost hold whose code waits for this acquire, or behind an *orphan*: a member
@@ -68,6 +68,7 @@ class PredecessorWatcher:
     @property
     def blocker(self) -> str | None:
         """A description of the member that the acquire waits for, for messages."""
+        # `head` is the name of the oldest blocking member. A description begins with the member's name.
         head = self._contender.head
         nearest = None if self._nearest is None else identity.describe(*self._nearest)
         if nearest is None or head is None or nearest.startswith(head):
@@ -83,6 +84,7 @@ class PredecessorWatcher:
         if name != self._contender.head or not (process := describe_process(data)):
             return ""
         path, rule = self._queue_requests.spec.queues[self._nearest_queue_index]
+        # A member that waits for members of its own kind is no reader, so the oldest member that blocks it is a holder.
         if rule.marker in rule.blockers:
             return f"{path} is held by {process}"
         return f"{path} is held or awaited by a writer: {process}"  # it may wait for other readers
@@ -94,6 +96,7 @@ class PredecessorWatcher:
 
         def on_event(kind: int, _: object, __: object) -> m.Event:
             predecessor = self._local_predecessor
+            # The last field says that the member is known to have been a holder: `members` has only granted members.
             return m.WatchFired(
                 queue_index,
                 name,
@@ -103,7 +106,8 @@ class PredecessorWatcher:
 
         body = protocol.pack_read(path, is_watched=True)
         on_reply = partial(self._on_watch_reply, queue_index, name)
-        # The own members come first: if the predecessor is gone already, the reply about it may lead to the grant.
+        # The own members come first: if the predecessor is gone already, the reply about it may lead to the grant. A
+        # request is an operation, its body, the reply's callback, and a watch as (path, callback) or None.
         return [
             *self.watch_own_members(),
             (protocol.GET_DATA, body, on_reply, (path, callbacks.setdefault(path, on_event))),
@@ -150,6 +154,8 @@ class PredecessorWatcher:
         path = queue_requests.path_of(queue_index, name)
         if code:
             is_gone = code == protocol.NO_NODE
+            # The third field of `WatchReply` says whether the znode exists. `on_refused` returns `Stop`, or None if the
+            # acquire recovers later, as after a lost connection.
             return (
                 m.WatchReply(queue_index, name, False)
                 if is_gone
@@ -157,9 +163,11 @@ class PredecessorWatcher:
             )
         node_data, owner_session = protocol.unpack_node(data, offset)
         if not name:
+            # A semaphore's directory has the limit, which is the number of permits, in its data.
             return m.WatchReply(queue_index, name, True, decode_limit(node_data))
         self._nearest = (name, node_data)
         self._nearest_queue_index = queue_index
+        # `pending_creates` has the session's acquires, by the paths of their members without the sequence number.
         self._local_predecessor = session.state.pending_creates.get(
             path[:-SEQUENCE_DIGITS]
         ) or session.state.holds.get(path)
@@ -172,6 +180,8 @@ class PredecessorWatcher:
                 queue_requests.mailbox,
                 [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), on_own_hold_read, None)],
             )
+        # A lost hold may keep its member until its code ends, and that code may be waiting for this acquire. This has
+        # such a member deleted, at once or after a grace period.
         stop_retaining_for_wait(queue_requests, queue_index, self.since)
         watch_reply = m.WatchReply(
             queue_index, name, True, will_not_notify=self._will_not_notify(node_data, data, offset)
@@ -185,6 +195,7 @@ class PredecessorWatcher:
         # No acquire and no hold knows the member, so it would never be released.
         if identity.is_from_this_process(node_data):
             log.warning("acquire.orphan_ahead", path=path, member=identity.describe(name, node_data))
+            # The session's background thread deletes the member. True says that the path is whole, not a prefix.
             session.inbox.put((session.clean_up.discard, path, True))
         return watch_reply
 
@@ -195,8 +206,10 @@ class PredecessorWatcher:
         That is so if its data lack the promise to do that, if it has been written before, or if it is older
         than the current limit: it may then hold its permits already, by an earlier limit.
         """
+        # Only a semaphore's rule has a weight: the number of permits to take.
         if not self._queue_requests.spec.rule.weight:
             return False
+        # Compare the zxid of the member's create with that of the write that has stored the limit.
         is_older = protocol.unpack_zxids(data, offset)[0] < self._queue_requests.limit[1]
         return (
             is_older
@@ -224,10 +237,12 @@ class PredecessorWatcher:
         """Whether this thread waits for tasks on its own event loop, which is a deadlock."""
         spec = self._queue_requests.spec
         holds = self._queue_requests.session.state.holds
+        # Only an acquire that blocks a thread has a plain `SimpleQueue` as its mailbox.
         if self._queue_requests.mailbox.__class__ is not SimpleQueue:
             return False
         if not spec.rule.weight:
             return self._local_predecessor is not None and _is_blocked(self._local_predecessor)
+        # A semaphore is blocked for good if the holds of the blocked tasks alone leave too few permits.
         holds_of_lock = [hold for hold in list(holds.values()) if hold.path == spec.path]
         names = [hold.nodes[0].name for hold in holds_of_lock if _is_blocked(hold)]
         return spec.rule.limit is not None and free_permits(names, spec.rule.limit) < spec.rule.weight
@@ -235,6 +250,7 @@ class PredecessorWatcher:
 
 def _is_blocked(acquire_or_hold: BaseAcquire | Hold) -> bool:
     """Return whether an acquire, or a hold in use, belongs to a task whose event loop the calling thread blocks."""
+    # An idle hold was released by the program, and only lingers for its owner's next acquire.
     is_used = not isinstance(acquire_or_hold, Hold) or not (
         acquire_or_hold.is_released_or_lost or acquire_or_hold.is_idle
     )
@@ -255,6 +271,8 @@ def _hold_through_other_client(queue_requests: QueueRequests, queue_index: int) 
             and session not in _inherited_sessions
             and directory.startswith(session.chroot)
         ):
+            # A session finds a hold by path, marker and owner. A *marker* is the part of a member's name that shows its
+            # kind, such as reader or writer, and `peers` are the markers that can share this queue.
             for marker in rule.peers:
                 hold = session.find(
                     (directory[len(session.chroot) :], marker, queue_requests.acquire.owner.key)

@@ -102,7 +102,10 @@ class QueueRequests:
     def __init__(self, session: ZkSession, acquire: BaseAcquire, acl: tuple[ACL, ...]) -> None:
         self.session = session
         self._acquire_ref = weakref.ref(acquire)  # a cycle would leave each acquire to the garbage collector
+        # The replies and events for the acquire arrive in this queue.
         self.mailbox = acquire.mailbox
+        # The lock's arguments. `spec.queues` has a (path, rule) for each queue. A rule's `weight` is the number of
+        # permits to take, and is 0 unless the lock is a semaphore. Its `limit` is the caller's limit, or None.
         self.spec = acquire.spec
         self.acl = acl
         self.directories: list[str] = [session.chroot + path for path, _ in acquire.spec.queues]
@@ -143,8 +146,12 @@ class QueueRequests:
             other_prefixes: the prefixes in a multi-lock's other queues.
         """
         acquire = self.acquire
+        # Only a lock that replaces kazoo's has an identifier, which is its member's whole data. Otherwise the data is a
+        # JSON object that describes the *owner*: the thread, task or name for which the lock is acquired.
         identifier = self.spec.identifier
         data = identity.encode(acquire.owner, self.spec.label) if identifier is None else identifier
+        # A semaphore's member wakes the waiter behind by a write to itself, so it can promise that only if the ACL
+        # allows writes. The suffix replaces the object's closing brace.
         if (
             self.spec.rule.weight
             and identifier is None
@@ -156,6 +163,7 @@ class QueueRequests:
         if other_prefixes:
             paths += [self.path_of(queue_index, name) for queue_index, name in enumerate(other_prefixes, 1)]
             creates = [Create(path, data, list(self.acl), EPHEMERAL_SEQUENTIAL) for path in paths]
+            # This raises if the servers could not read the transaction back from their logs.
             try:
                 self.session.budget.check_record(creates)
             except ConfigError as too_large:
@@ -169,11 +177,14 @@ class QueueRequests:
         self.member_prefixes += paths
         for path in paths:
             self.session.state.pending_creates[path] = acquire
+        # The *budget* limits the bytes of the paths of a session's ephemeral znodes. Both branches count the new paths,
+        # but only `error_if_full` can refuse them.
         budget = self.session.budget
         size = size_of(paths, SEQUENCE_DIGITS)
         if is_retry:  # a waiter keeps its share of the budget, for example in a new session
             budget.ledger.spend(size)
         elif error := budget.error_if_full(self.spec.path, size):
+            # If an open database transaction keeps locks in this session, this returns a sentence that says so.
             if cause := explain_full_session(self.session.service):
                 error.add_note(cause)
             acquire.post(self.on_create_failed(prefix, paths, error))
@@ -181,6 +192,8 @@ class QueueRequests:
         if other_prefixes:
             # A transaction that is too large would leave containers without a first child, which are never removed.
             bytes_per_create = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
+            # Create the directories only if the transaction fits into a request. One that is too large would leave
+            # containers without a first child, which are never removed.
             if size + len(paths) * bytes_per_create < DEFAULT_MAX_REQUEST_BYTES and (
                 directory_creates := self._directory_creates()
             ):
@@ -192,9 +205,13 @@ class QueueRequests:
         operation = (
             protocol.CREATE if protocol.CREATE2 in self.session.operations.unsupported else protocol.CREATE2
         )
+        # If the server turns out to lack the operation, a probing request adds it to `operations.unsupported` before it
+        # calls the callback.
         create = self.session.probing_request(
             operation, body, partial(self._on_created, operation, prefix, paths)
         )
+        # A `number` is that of the owner's write member, which is in the same directory. `is_in_use` means that this
+        # client has used the directory a moment ago. In both cases, the directory is assumed to exist.
         if number or self.session.directories.is_in_use(self.directories[0], now()):
             return [create]
         return [*self._directory_creates(), create]
@@ -254,6 +271,7 @@ class QueueRequests:
         if rule.weight and rule.limit is None:
             return []  # a new semaphore needs a limit
         for directory in self.directories:
+            # `possibly_missing` returns the levels of the path that are not assumed to exist, from the top down.
             for path, unused_s in session.directories.possibly_missing(directory, now()):
                 data = encode_limit(rule.limit) if rule.limit and path == directory else b""
                 operation = protocol.CREATE_CONTAINER
@@ -278,6 +296,7 @@ class QueueRequests:
         `unused_s` is for how long this client had not used the directory.
         """
         if flags == protocol.PERSISTENT or code == protocol.NO_AUTH:  # another create would be of no use
+            # Once a directory has survived `LASTING_S` without use, in total, it is no longer created in advance.
             self.session.directories.record_survival(path, LASTING_S)
             if not code:
                 self.session.directories.record_persistent(path)
@@ -311,7 +330,8 @@ class QueueRequests:
 
         def on_reply(code: int, data: bytes, offset: int) -> m.Event | None:
             if connection_count != session.connection_count or code == protocol.CONNECTION_LOSS:
-                return None  # a `Connected` follows
+                # After a reconnect, the acquire gets the event `Connected`, and recovers.
+                return None
             if code and code != protocol.NO_NODE:
                 return self.on_refused(self.spec.path, EXCEPTIONS[code]())
             limit, data_zxid = self.limit
@@ -355,6 +375,7 @@ class QueueRequests:
         """
         return (
             protocol.SET_DATA,
+            # The data stays the same; the last argument is the expected version.
             protocol.pack_set_data(self.path_of(0, name), self.data, 0),
             protocol.ignore_reply,
             None,
@@ -450,6 +471,7 @@ class QueueRequests:
             create, flags = (CreateContainer, CreateContainer.FLAGS) if is_container else (Create, 0)
             result, error = yield create(path, data or b"", list(self.acl), flags)
             if error is None and is_container:
+                # The result of a container's create is its path and its stat.
                 session.directories.record_container(path, result[1].czxid)
             elif error is None:
                 session.directories.record_persistent(path)
@@ -477,6 +499,7 @@ class QueueRequests:
         failure = transaction_error_of(results or ()) or error
         if failure is not None:
             if results:
+                # This changes `failure` in place: a `NoAuthError` gets a message that names the directory's ACL.
                 with_denied_znode(failure, self.directories[results.index(failure)], "CREATE")
             return self.on_create_failed(prefix, paths, failure)
         queues_and_paths = zip(self.spec.queues, results, strict=True)
@@ -501,6 +524,7 @@ class QueueRequests:
         directory = self.spec.queues[queue_index][0]
         path = self.directories[queue_index]
         data_and_stat, error = yield GetData(path, None)
+        # `decode_limit` returns None only for empty data.
         if data_and_stat is not None and decode_limit(data_and_stat[0]) is None:
             version = data_and_stat[1].version
             own_paths = [
@@ -570,9 +594,11 @@ class _Listing:
         queue_requests = self._queue_requests
         path = queue_requests.directories[self._queue_index]
         session = queue_requests.session
+        # While a directory is in this table, other acquires share one request for its children.
         session.state.directories_being_listed.pop(path, None)
         if self._connection_count != session.connection_count:
-            return None  # an outdated reply; a `Connected` follows
+            # The reply is from an earlier connection. After a reconnect, the acquire gets `Connected`, and recovers.
+            return None
         if code == protocol.NO_NODE:
             return m.ChildrenListed(self._prefix, self._queue_index, None)
         if code:
@@ -581,6 +607,7 @@ class _Listing:
             )
         self._children = protocol.unpack_children(data, offset)
         if not self.rule.weight:
+            # A *job* is a recipe that runs a function once for all processes. Its lock is the child of this name.
             if JOB_LOCK_NAME not in self._children:
                 return m.ChildrenListed(self._prefix, self._queue_index, self._children)
             session.send_requests(
@@ -595,9 +622,11 @@ class _Listing:
             return None
         if code:
             return self.on_children(code, data, offset)
+        # The result is None if the directory has no data, and 0 if its data are not a limit.
         limit = decode_limit(protocol.unpack_node(data, offset)[0])
         if limit:
             self._queue_requests.session.limits.remember(self.directory, limit)
+        # The second zxid is the mzxid, that of the last write to the directory's data.
         self._queue_requests.limit = limit, protocol.unpack_zxids(data, offset)[1]
         return m.ChildrenListed(self._prefix, self._queue_index, self._children, limit)
 
