@@ -164,7 +164,7 @@ def _change_values(change: Change) -> tuple[int, tuple[Any, ...]]:
     """Return a change's type, and the values for that type's `_FIELDS`. Not for a multi or the end of a session."""
     match change:
         # `owner` is 0 for a persistent node, a session's id for an ephemeral one, `CONTAINER_OWNER` for a container, or
-        # `TTL_OWNER` plus the time to live in ms, which is negative. `cversion` is how many children were ever created
+        # the negative `TTL_OWNER` plus the time to live in ms. `cversion` is how many children were ever created
         # under the parent.
         case CreateNode(path, data, acl, owner, cversion, op):
             if owner == CONTAINER_OWNER:

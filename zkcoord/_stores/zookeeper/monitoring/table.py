@@ -136,7 +136,7 @@ class _QueueMembers:
         """
         holds = name in self.holders
         held_since = member.held_since or self.granted_at.get(name)
-        # "permit-" in its name marks a member of a semaphore.
+        # A member of a semaphore has the marker "permit-", whatever its weight.
         limit = self.limit if self.names[name].marker == "permit-" else None
         if (holds, held_since, limit) == (member.holds, member.held_since, member.limit):
             return member
