@@ -18,7 +18,7 @@ _CODES = {
     # zkcoord raises this to refuse a lock on a server that is about to evict keys. The connection stays usable.
     ErrorKind.BLOCKED: "EvictingError",
     ErrorKind.NO_PERMISSION: "NOPERM NoPermissionError",
-    # A setting of the client is wrong.
+    # A setting is wrong.
     ErrorKind.REFUSED: "NOAUTH WRONGPASS NOPROTO DENIED CROSSSLOT AuthenticationError InvalidResponse"
     " AuthenticationWrongNumberOfArgsError ClusterCrossSlotError",
     # A failover, a script of another client, slots that move, or no memory (OOM) or disk space (MISCONF).

@@ -258,7 +258,7 @@ def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: A
     creator = _other_creator(transaction, acquire_id)
     other_users = _other_users(transaction)
     # Whether an explicit ``begin()`` has opened it. A connection does not record that, so it is assumed if the root is
-    # missing from `acquire_id_at_begin`, which has the roots that a statement has begun.
+    # missing from `acquire_id_at_begin`, which as a rule has only the roots that a statement has begun.
     is_in_block = (
         root.origin.name == "BEGIN"
         if transaction.owner_kind == "session"

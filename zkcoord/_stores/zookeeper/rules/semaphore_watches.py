@@ -64,8 +64,8 @@ class SemaphoreWatchPlan:
 
     def choose_watches(self, blocked: Blocked) -> tuple[str, ...]:
         """Join or leave the chain according to what blocks the waiter now, and return the members to watch."""
-        # `blocked.name` is the nearest member ahead, and `also_watch` has the other blocking members, so there is one
-        # more in all. `blocked.waiters` is the number of members ahead that are waiting themselves.
+        # `blocked.name` is the nearest member ahead, and `also_watch` has the other members to watch.
+        # `blocked.waiters` is the number of members ahead that are waiting themselves.
         if len(blocked.also_watch) < MAX_DIRECT_WATCHES or (
             blocked.waiters and blocked.name in self.non_notifying_members
         ):
