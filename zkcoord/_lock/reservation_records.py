@@ -7,7 +7,8 @@ path, which can have a lifetime.
 
 ``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing tokens. The
 places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``. No record's name is used twice: a new znode
-starts at version 0 again, so a late delete could hit it. `zkcoord.quote` never returns these names.
+starts at version 0 again, so a late delete of the old record could hit the new one. `zkcoord.quote`, which escapes a
+user's text for a path, never returns these names.
 
 A call that must wait holds its *name lock*, ``PATH/%names/HASH``, so that only one call of each name waits
 for the queue lock. A name lock has no records, and no count depends on it.
@@ -34,7 +35,7 @@ _LIFETIME_REGEX = re.compile(LIFETIME_PATTERN.encode())
 #: Why a reservation's records are read, which decides what the read must provide:
 #:
 #: - "take" acquires a place. It needs the newest records, the server's time, and a path without another use.
-#: - "renew" extends a place, or checks whether it has expired. It needs the same, whatever else uses the path.
+#: - "renew" extends a place, or checks whether it has expired. It needs the newest records and the server's time.
 #: - "give back" releases a place. It needs only the newest records.
 #: - "show" displays the places. It needs no right to write, and may then use this host's clock.
 type ReadPurpose = Literal["take", "renew", "give back", "show"]
@@ -65,6 +66,7 @@ class FirstPlace(NamedTuple):
 
 def is_reservation_record(path: str) -> bool:
     """Whether a path is that of a place or a pause."""
+    # Only the last segment counts. The prefixes begin with its slash.
     return path.startswith((PLACE_PREFIX, PAUSE_PREFIX), path.rfind("/"))
 
 
@@ -89,6 +91,7 @@ def has_holder_name(holder: str, data: bytes) -> bool:
 
     This reads the data itself, since `Member.label` may be cut short.
     """
+    # `decode` returns the data's JSON fields; none if zkcoord has not written it.
     return identity.decode(data).get("label") == holder
 
 
@@ -104,4 +107,5 @@ def is_expired(record: StoredRecord, now_ms: int) -> bool:
 
 def other_use_error(path: str) -> QueueConflictError:
     """Return the error for a reservation whose path is already used for something else."""
+    # The empty tuple says that the error names no conflicting children.
     return QueueConflictError(path, (), "a lock, a job or another recipe, so it cannot be a reservation")

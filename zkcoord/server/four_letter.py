@@ -48,7 +48,9 @@ class ServerInfo:
 
 def answer(word: bytes, engine: ServerEngine, info: ServerInfo, now: float) -> str | None:
     """Return the reply to a connection's first four bytes; None if they are no known word, and so a frame's length."""
+    # The connections by their numbers. The watches name their watchers by the same numbers.
     links = engine.connections
+    # `engine.replica` has the tree of znodes and the watches.
     watches = engine.replica.watches.data  # like the real server, wchs, wchc and wchp only show data watches
     match word:
         case b"ruok":
@@ -103,6 +105,7 @@ def _indented_list(title: str, lines: Iterable[str]) -> str:
 def _statistics(engine: ServerEngine) -> str:
     """Return the server's counters, as ``srvr`` and ``stat`` show them."""
     tree = engine.replica.tree
+    # Latency is not measured, and always shown as 0. `tree.count` leaves out the root, which ZooKeeper counts.
     return (
         "Latency min/avg/max: 0/0.0/0\n"
         f"Received: {engine.received}\nSent: {engine.sent}\nConnections: {len(engine.connections)}\n"
@@ -115,6 +118,8 @@ def _connection_line(link: ServerConnection, is_brief: bool) -> str:
     has_session = int(link.session_id != 0)
     text = f" /{link.address}:{link.port}[{has_session}](queued=0,recved={link.received},sent={link.sent}"
     if not is_brief and has_session:
+        # The fields are the session's id, its last operation, when the connection was opened, the timeout, the last xid
+        # and zxid, and the time of the last reply. The masks show a negative id without a sign.
         text += (
             f",sid=0x{link.session_id:x},lop={OP_NAMES.get(link.last_op, 'NA')},est={link.opened_ms}"
             f",to={link.timeout_ms},lcxid=0x{link.last_xid & 0xFFFFFFFF:x}"
@@ -140,6 +145,7 @@ def _mntr(engine: ServerEngine, info: ServerInfo, now: float) -> str:
     """Return the reply to ``mntr``: one metric on each line."""
     tree = engine.replica.tree
     watches = engine.replica.watches
+    # `tree.count` leaves out the root, which ZooKeeper counts.
     values: dict[str, object] = {
         "version": info.version,
         "server_state": "standalone",

@@ -27,6 +27,7 @@ _MIN_PART_LENGTH = 4
 def passwords_in(text: str) -> list[str]:
     """Return what may be a password in a URL or connection string, and the parts that a parser may cut it into."""
     passwords = [password.strip("'") for password in _IN_URL.findall(text) + _IN_OPTION.findall(text)]
+    # A parser may split a URL or connection string at the characters below, and quote one piece in its error.
     parts = [
         part
         for password in passwords
@@ -38,7 +39,10 @@ def passwords_in(text: str) -> list[str]:
 
 def mask_passwords(text: str, passwords: Iterable[str]) -> str:
     """Return the string with stars in place of passwords."""
+    # Keep the text that the matching alternative has captured, and mask the rest of the match.
     text = _QUOTED.sub(lambda match: f"{match[match.lastindex or 0]}***", text)
+    # The longest come first, so that masking a part does not hide the whole password from the search. A password is
+    # masked only where no letter or digit touches it.
     for password in sorted(filter(None, passwords), key=len, reverse=True):
         text = re.sub(rf"(?i)(?<![a-z\d]){re.escape(password)}(?![a-z\d])", "***", text)
     return text
@@ -56,8 +60,10 @@ def translating_connect_errors(
     try:
         yield
     except Exception as error:
-        is_refusal = classify(error) is ErrorKind.REFUSED  # first, since the password may be one of the words
+        # Classify before masking, since the password may be one of the words by which `classify` knows the error.
+        is_refusal = classify(error) is ErrorKind.REFUSED
         chain: list[BaseException] = [error]
+        # The list grows during the loop, until it has all causes and contexts.
         for chained in chain:
             chain += [
                 cause for cause in (chained.__cause__, chained.__context__) if cause and cause not in chain

@@ -49,6 +49,8 @@ def connect_with_tcp_timeout(
     limited_options = with_tcp_timeout(driver, options)
     connection = connect(limited_options)
     is_async = hasattr(connection, "driver_connection")  # SQLAlchemy's adapter; it waits on an event loop
+    # `with_tcp_timeout` returns the same object if it adds no limit. A connection that is not in `_limited` keeps its
+    # limit.
     if limited_options is not options and (is_async or not _blocks_gevent(driver)):
         with suppress(TypeError):  # a tracer's proxy may allow no weak reference
             _limited.add(getattr(connection, "driver_connection", connection))
@@ -61,7 +63,8 @@ def _blocks_gevent(driver: str) -> bool:
         return False
     if driver == "psycopg2":
         return sys.modules[driver].extensions.get_wait_callback() is None  # psycogreen sets one
-    # psycopg chooses how to wait when it is imported, which may be before the patch. In doubt, it blocks.
+    # psycopg chooses how to wait when it is imported, which may be before gevent's patch. ``wait_c`` waits in C, and so
+    # stops all greenlets. If the function is unknown, assume that it is that one.
     wait = getattr(sys.modules.get("psycopg.waiting"), "wait", None)
     return getattr(wait, "__name__", "wait_c") == "wait_c"
 
@@ -88,6 +91,7 @@ def is_past_tcp_timeout(connection: Any) -> bool:
     """
     connection = getattr(connection, "driver_connection", connection)
     with signals.ignoring_errors():  # it is closed or has a Unix socket, or a proxy has no hash
+        # `is_unacknowledged` says that the kernel repeats a packet, and has received nothing for as long as the limit.
         return connection in _limited and is_unacknowledged(connection.fileno())
     return False
 
@@ -97,6 +101,7 @@ def _set_limit(connection: Any, limit_ms: int) -> None:
     connection = getattr(connection, "driver_connection", connection)
     with suppress(OSError, TypeError):  # a Unix socket has no such option, and a proxy may have no hash
         if connection in _limited:
+            # Use a copy of the descriptor, since the socket object closes its own.
             with socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
                 duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)  # type: ignore[attr-defined, unused-ignore]
 
@@ -106,6 +111,7 @@ def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, An
     if not _supports_tcp_user_timeout(driver):
         return options
     setting_names = _libpq_settings(driver, options)
+    # The settings of a service that was not found are unknown, and so are those in a connection string.
     if setting_names.isdisjoint(("tcp_user_timeout", "connect_timeout", "service", "dsn", "conninfo")):
         return {**options, "tcp_user_timeout": _LIMIT_MS}
     return options
@@ -115,7 +121,8 @@ def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     """
     Return how the user can limit a connect that hangs; "" if the driver's options have a limit, or need none.
 
-    `driver` is empty for the user's function, whose driver is unknown: all drivers for threads have the same setting.
+    `driver` is empty if the user's own function connects, so that the driver is unknown: all drivers for threads have
+    the same setting.
     """
     set_options = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
@@ -131,6 +138,8 @@ def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
 def options_in(dependencies: Iterable[Any]) -> dict[str, Any]:
     """
     Guess the options that a function passes to its driver, from the result of `dependencies_of` for it.
+
+    That result has the function's code, and the values of the arguments, closure and globals that it reads.
 
     Dictionaries count with their items, and connection strings with their ``name=value`` pairs. A string that
     could be the name of a keyword argument counts as an option with the value True.

@@ -4,6 +4,9 @@
 A *member* is a holder or waiter in a lock's queue. The operator names a holder by its fencing token. On Redis and SQL,
 a holder has a *lease*: the time for which the store keeps its lock without a renewal. `zkcoord top` also uses
 `holder_state_lines`.
+
+A *reservation* is held by stored names instead of processes. A holder's *note* is a text that it has published for
+operators. The *history* is a list on ZooKeeper of the locks that were broken, revoked or lost.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -80,6 +83,7 @@ def break_(settings: CliSettings, path: str, token: int, reason: str | None, yes
             say("the holder has released the lock in the meantime")
             return exit_codes.FAILED
     render.show(outcomes_view([(holders[0], "broken")], path, clock.utc()), settings.output)
+    # `lease_store_name` is empty on ZooKeeper.
     if admin.lease_store_name:
         say("the lock is free when its lease ends" + ("; to keep --reason needs ZooKeeper" if reason else ""))
     return exit_codes.OK
@@ -135,6 +139,7 @@ def revoke(
     """
     reason = optional_text("reason", reason)
     with open_zk_admin(settings) as admin:
+        # Cancel the message that the command is still waiting, and give the reads the whole of ``--timeout``.
         admin.before_output()
         admin.reset_deadline()
         coordinator = admin.coordinator
@@ -147,18 +152,21 @@ def revoke(
 
         def act_on_holder(action: Callable[..., bool], holder: Member, all_targets: list[Member]) -> bool:
             """Revoke or break one of `all_targets`; return False if that holder is already gone."""
+            # Without `is_last`, the history does not search for the next holder of a lock that others still share.
             return action(coordinator, holder, settings.timeout, reason, is_last=holder is all_targets[-1])
 
         requested_holders = [
             holder for holder in holders if act_on_holder(operators.request_release, holder, holders)
         ]
         deadline = Deadline(wait)
+        # Without ``--wait``, `wait_gone` returns False at once, so all requested holders remain.
         remaining_holders = [
             holder for holder in requested_holders if not operators.wait_gone(coordinator, holder, deadline)
         ]
         has_timed_out = wait and not then_break and remaining_holders
         if has_timed_out:
-            # Without a connection, nobody knows who holds the lock. `error_for` then returns another error.
+            # Without a connection, nobody knows who holds the lock. `error_for` returns the error that it is given only
+            # if a server answers, and otherwise an error that explains the outage.
             still_held = ZkCoordError()
             error = coordinator.error_for(still_held)
             if error is not still_held:
@@ -176,7 +184,8 @@ def revoke(
             else:
                 outcome = "asked"
             outcomes.append((holder, outcome))
-        coordinator.notes.flush(settings.timeout)  # closing the connection waits only briefly for the history
+        # A background thread writes the history, and closing the connection waits only briefly for that thread.
+        coordinator.notes.flush(settings.timeout)
     view = outcomes_view(outcomes, path, clock.utc())
     if has_timed_out:
         view = replace(
@@ -195,6 +204,7 @@ def _find_holders_or_exit(
     Prints the reason and exits the command if there is no such holder, or if this kind of lock cannot be broken or
     revoked.
     """
+    # For the path of a job, these are the members of the job's lock.
     _, queue = admin.lock_at(path)
     holders = [member for member in queue if member.holds]
     matching_holders = [holder for holder in holders if token in (None, holder.token)]
@@ -203,6 +213,7 @@ def _find_holders_or_exit(
             f"{path_text(path)} is a reservation, not a lock: {reservations.break_alternative_hint(queue, token)}"
         )
     elif any(admin.is_held_without_queue(holder, path) for holder in holders):
+        # The lock is a single ephemeral znode, or a semaphore of another library.
         say(
             f"{path_text(path)} is held, but this kind of lock cannot be broken or revoked; `zkcoord holders` shows"
             " the holder"
@@ -225,6 +236,8 @@ def _confirm_break(
     settings: CliSettings, admin: BaseAdmin, queue: tuple[Member, ...], holders: list[Member], question: str
 ) -> None:
     """Show whether the holders are alive and who the next waiter is, then ask `question`. On a no, exit the command."""
+    # Ask the servers which clients are alive, with the whole of ``--timeout``. `with_client_states` then returns
+    # members with their `client`, `note` and `listens` filled in.
     admin.reset_deadline()
     admin.load_connections()
     waiter = next(
@@ -234,6 +247,7 @@ def _confirm_break(
     state_lines = holder_state_lines(
         admin.connections.with_client_states(holders), waiter, revoke_command_for, settings.hosts_reminder
     )
+    # The hint says why the state of some clients may be unknown; it is None if no cause is known.
     for line in (*state_lines, admin.connections.hint()):
         if line:
             click.echo(line, err=True)
@@ -278,11 +292,13 @@ def holder_state_lines(
         reminder: text that precedes that command, such as ", with the same --hosts".
     """
     for holder in holders:
+        # An empty `Client` has the state "unknown".
         client = holder.client or Client()
         name = views.holder_text(holder)
         if isinstance(client, LeaseClient):
             yield f"{name} {_lease_text(client)}"
         elif holder.token and not holder.session:
+            # The session is 0 for a persistent znode.
             yield f"{name} has no session: its znode stays until it is deleted"
         else:
             yield f"{name} is {_STATE_DESCRIPTIONS[client.state](client)}"
@@ -323,6 +339,8 @@ def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: dateti
     """Return a view with an outcome for each holder: ``broken``, ``asked``, ``given back`` or ``still holds``."""
 
     def make_row(holder: Member, outcome: str) -> ViewRow:
+        # Plain output shows `cells`, JSON shows `data`, and a table shows `cells` with `table_cells` laid over them.
+        # Scripts depend on `cells`, so only a table says "released".
         cells = views.member_cells(holder, now) | {"OUTCOME": outcome, "HOLDER": views.holder_text(holder)}
         data: dict[str, Json] = {
             "outcome": outcome,
@@ -334,6 +352,8 @@ def outcomes_view(outcomes: Iterable[tuple[Member, str]], path: str, now: dateti
         }
         return ViewRow(cells, data, table_cells)
 
+    # A table has `columns`, and drops those of low priority if it is too wide. WHOLE cells are never cut. The
+    # tab-separated output always has `plain_columns`.
     columns = (
         Column("OUTCOME", ColumnKind.WHOLE),
         Column("LOCK", ColumnKind.PATH, ColumnPriority.IMPORTANT),

@@ -46,6 +46,7 @@ def rate_limit_in(members: Iterable[Member]) -> RateLimitMember | None:
 def is_pause_of_a_program(record_path: str) -> bool:
     """Return whether ``RateLimit.pause`` has written a record. The id of an operator's pause has no hyphen."""
     _, separator, pause_id = record_path.rpartition(PAUSE_PREFIX)
+    # With a slash after it, the prefix was in the name of a directory, not in that of the record.
     return bool(separator) and "-" in pause_id and "/" not in pause_id
 
 
@@ -55,8 +56,9 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
 
     `holders` has a member for each record of `snapshot` that has not expired, oldest first.
     """
+    # A *rate record* has the starts of the rate limit, and is recognized by its name.
     records = [member for member in holders if is_rate_record(_record_path(member))]
-    # Release 2.3.0 stored each start in a record of its own.
+    # Release 2.3.0 stored each start in a record of its own, with a label of the form ``HOST:PID start-ID``.
     old_starts = [member for member in holders if process_of_start_holder(member.label)]
     program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
     # Any of these three kinds of record marks the reservation as a rate limit.
@@ -66,6 +68,8 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
 
     newest = evidence[-1]
     pauses = [member for member in holders if member.kind == "pause"]
+    # This member is in no lock's queue, so it has no sequence number, fencing token or session. A member's `client`
+    # says when its record expires: the rate limit gets that of the record that lasts longest.
     rate_limit = RateLimitMember(
         newest.path,
         newest.name,
@@ -82,6 +86,7 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
     )
     try:
         usage = usage_of(snapshot)
+    # `usage_of` raises this for a record that is damaged, or from a newer release.
     except QueueConflictError as error:
         text = printable(str(error), _MAX_ERROR_LENGTH)
         return replace(rate_limit, label="unreadable record", note=text, error=text)

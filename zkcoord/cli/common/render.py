@@ -2,8 +2,11 @@
 Prints a `View`, which is a command's list of rows, as a table, as tab-separated lines or as JSON.
 
 Rows are printed in *chunks*, so that the first appear while others are still being read. A table is fitted to the
-terminal: it drops columns by their `ColumnPriority`, and cuts cells by their `ColumnKind`. A *process* is a cell of the
-form ``host:pid``, which `process_names` shortens.
+terminal: it drops columns by their `ColumnPriority`, and cuts cells by their `ColumnKind`. The priorities are, from the
+lowest: WIDE (only for the output "wide"), DETAIL, USEFUL, IMPORTANT and NEEDED.
+
+A *process* is a cell of the form ``host:pid``, which `process_names` shortens. Its *state*, such as "frozen", says that
+something is wrong with it. A column for *liveness* shows whether a row's process is alive.
 """
 
 import json
@@ -90,6 +93,8 @@ def show(
         is_missing: called for an empty view: does its path not exist? That is no error, since the directory of a free
             lock may be deleted.
         begin: called before anything is printed, perhaps more than once.
+
+    The default of the last two, `bool`, serves as a function that only returns False.
     """
 
     def chunks() -> Iterator[_Chunk]:
@@ -140,6 +145,7 @@ def _print_plain(view: View, chunks: Iterable[_Chunk]) -> int:
     count = 0
     for chunk in chunks:
         rows = [view.plain_fields(row) for row in chunk.entries]
+        # `sys.stdout` may hide the password of a URL. Output for programs must keep stored names as they are.
         unmasked_stdout().writelines(
             "\t".join(row) + "\n" for row in (rows if count else [view.plain_headings, *rows])
         )
@@ -225,6 +231,7 @@ class TableLayout:
         """
         offered = [column for column in self._columns if column.priority > ColumnPriority.WIDE]
         cells = self._cells(offered, rows)
+        # The first column never counts as empty.
         empty = {column for column in offered[1:] if set(cells[column]) == {"-"}}
         if are_all:
             offered = [column for column in offered if column not in empty]
@@ -246,8 +253,10 @@ class TableLayout:
         chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
         # If not even the needed columns fit, drop them from the right, and processes last.
         while len(chosen) > 1 and not fits(chosen, _NARROWEST):
+            # `min` returns the first column from the right that is no process; else the rightmost one.
             chosen.remove(min(reversed(chosen), key=lambda column: column.kind is ColumnKind.PROCESS))
         others = (column for column in offered if column.priority < ColumnPriority.NEEDED)
+        # Empty columns come last, and are added only on the terms of a DETAIL column.
         for column in sorted(others, key=lambda column: (column in empty, -column.priority)):
             is_detail = column.priority is ColumnPriority.DETAIL or column in empty
             if fits([*chosen, column], _ROOMY if is_detail else _TIGHT):
@@ -264,6 +273,7 @@ class TableLayout:
         cut_cells = dict[int, dict[Column, str]]()
         for column, width in _fit(self._sizes, self._width).items():
             if column.kind is ColumnKind.PROCESS:
+                # This drops a host's domain if necessary, and then cuts the middle of its name.
                 texts = self._names.fitted_cells(_processes(cells[column]), width, with_state=with_state)
             else:
                 texts = [*map(str, cells[column])]
@@ -291,6 +301,8 @@ class TableLayout:
 
     def _cells(self, columns: Sequence[Column], entries: list[ViewRow]) -> dict[Column, list[object]]:
         """Return the cells of each column, with "-" for an empty one. Also register the hosts among them."""
+        # A table prefers a row's `table_cells` to its `cells`, which the plain output uses. `short_cells` are shorter
+        # forms for a table that is too wide.
         cells_by_row = [
             {**entry.cells, **entry.table_cells, **(entry.short_cells if self._uses_short_cells else {})}
             for entry in entries
@@ -300,6 +312,7 @@ class TableLayout:
             values = (row.get(column.heading) for row in cells_by_row)
             cells[column] = ["-" if cell in (None, "") else cell for cell in values]
             if column.kind is ColumnKind.PROCESS:
+                # `ProcessNames` must know all hosts, so that it shortens none to a prefix that another one shares.
                 self._names.add_processes(_processes(cells[column]))
         return cells
 
@@ -331,6 +344,7 @@ def _lacks_liveness(columns: Iterable[Column]) -> bool:
 def _width_within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> int:
     """Return the width of a column whose cells are cut to these limits, but not below its heading."""
     process_width = size.whole if limits.keeps_processes else size.least
+    # Other kinds of column, such as numbers and times, are never cut.
     limit = {
         ColumnKind.TEXT: limits.text,
         ColumnKind.PATH: limits.path,

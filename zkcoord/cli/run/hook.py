@@ -37,6 +37,7 @@ def run_hook(
         streams: the descriptors for the hook's stdout and stderr.
         say: prints a message if the hook fails. No error is raised for that.
     """
+    # The hook inherits this process's environment without zkcoord's passwords.
     env = inherited_environment() | variables
     try:
         hook = subprocess.Popen(
@@ -53,12 +54,16 @@ def run_hook(
     deadline = clock.deadline_in(timeout_s)
     stop_reason = None
     while stop_reason is None and hook.poll() is None:
+        # This returns the numbers of the signals that zkcoord has got, and ends early if one comes.
         signals, _ = lock_holder.signal_waiter.wait(_POLL_S)
+        # `defers_signal` is true only with ``--let-finish``, and not for a later, second TERM or INT.
         if not all(map(lock_holder.defers_signal, TERMINATING_SIGNALS.intersection(signals))):
             stop_reason = "zkcoord got a signal"
         elif clock.now() >= deadline:
             stop_reason = f"--on-end-timeout allows {timeout_s:g} s"
     if stop_reason is not None:
+        # The hook leads a process group of its own, so this also reaches its children. KILL follows even if the shell
+        # has ended at TERM.
         for number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(hook.pid, number)
@@ -66,4 +71,5 @@ def run_hook(
                 hook.wait(_GRACE_S)
         say(f"--on-end was terminated: {stop_reason}")
     elif code := hook.returncode:
+        # A negative code is minus the number of a signal. Report 128 plus that number, as a shell does.
         say(f"--on-end failed with exit code {code if code > 0 else 128 - code}")

@@ -33,23 +33,29 @@ def call_hook(hook: Callable[[SlotEnd], object], end: SlotEnd, timeout_s: float)
 
     def call() -> None:
         try:
+            # `user_call` closes Django's database connections that are broken, or that the hook opens.
+            # `has_caller=False` says that nobody could commit a transaction after the hook.
             with user_call(has_caller=False):
                 results.append(hook(end))
                 run_to_end(results[0], timeout_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
+            # Under gevent, this passes an exception of a signal handler on to the main greenlet.
             signals.forward_to_main_greenlet(error)
             log_failure(end, error)
         has_returned.set()
 
     try:
         context = copy_context()
+        # If the hook stops its scheduler, that stop must not wait for this thread, which waits for the hook.
         context.run(hook_caller.set, current())
         name = f"zkcoord-on-end {end.path}"
+        # Under gevent, the mark makes the new thread stop in a forked child, and pass on a signal's exception.
         process.mark_as_own(
             threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
         ).start()
         if not has_returned.wait_until(deadline):
             raise TimeoutError(f"it still runs after on_end_timeout={timeout_s:g}")
     except (Exception, SystemExit) as error:
+        # An exception of a signal handler is meant for the program, and is not swallowed.
         signals.reraise_if_from_handler(error)
         log_failure(end, error)

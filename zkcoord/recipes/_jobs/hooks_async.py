@@ -60,11 +60,14 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
 
     def call() -> None:
         try:
+            # `user_call` closes Django's database connections that are broken, or that the hook opens.
+            # `has_caller=False` says that nobody could commit a transaction after the hook.
             with user_call(has_caller=False):
                 results.append(hook(end))
                 if not ASYNC:  # ASYNC is False in the copy for threads, which is generated from this file
                     run_to_end(results[0], timeout_s)
         except BaseException as error:  # also `sys.exit`, which would only end this thread
+            # Under gevent, this passes an exception of a signal handler on to the main greenlet.
             signals.forward_to_main_greenlet(error)
             log_failure(end, error)
         has_returned.set()
@@ -75,8 +78,10 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
         else:
             context = copy_context()
             if not ASYNC:
+                # If the hook stops its scheduler, that stop must not wait for this thread, which waits for the hook.
                 context.run(hook_caller.set, current())
             name = f"zkcoord-on-end {end.path}"
+            # Under gevent, the mark makes the new thread stop in a forked child, and pass on a signal's exception.
             process.mark_as_own(
                 threading.Thread(target=context.run, args=(call,), name=name, daemon=True)
             ).start()
@@ -86,6 +91,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
             async with asyncio.timeout(deadline - clock.now()), user_call_async():
                 await results[0]
     except (Exception, SystemExit) as error:
+        # An exception of a signal handler is meant for the program, and is not swallowed.
         signals.reraise_if_from_handler(error)
         log_failure(end, error)
 

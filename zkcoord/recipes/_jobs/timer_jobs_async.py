@@ -1,10 +1,10 @@
 """
 A job of a timer, and this host's part in one of its slots.
 
-A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the planned times of their schedules. A
-*slot* belongs to one planned time, and only one host does its work. On each host, a *loop* (`SlotLoop`) waits
-for the job's lock, and makes *attempts* at the work until the slot has ended. An attempt is *hung* if it is
-still running well after ``max_hold``, and cannot be stopped.
+A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the planned times of their schedules. A *slot* belongs
+to one planned time, and only one host does its work. On each host, a *loop* (`SlotLoop`) waits for the job's lock, and
+makes *attempts* at the work until the slot has ended. ``max_hold`` is the longest time for which an attempt may keep
+that lock. An attempt is *hung* if it is still running well after ``max_hold``, and cannot be stopped.
 """
 
 import logging
@@ -172,21 +172,26 @@ class AsyncSlotParticipation:
         slot = self.pending_run.slot
         while True:
             try:
-                # Decorators around the job's function may use SQLAlchemy sessions outside the loop.
+                # Decorators around the job's function may use SQLAlchemy sessions outside the loop. `SessionChanges`
+                # tracks the transactions that are used in this block.
                 with SessionChanges(timer_job.job.path) as decorator_changes:
                     try:
                         return await timer_job.run_slot(
                             slot, partial(self._configure_loop, decorator_changes)
                         )
                     finally:
-                        if self.loop and self.loop.has_failed:  # unless the decorators have cleaned up
+                        # After a failed attempt, roll back the changes that the decorators have left uncommitted.
+                        if self.loop and self.loop.has_failed:
                             await roll_back_async(decorator_changes, timer_job.job.path)
             except CallCancelled:
+                # `cancel` has ended the loop before its next attempt.
                 return
             except StartTooLate:
+                # No host has begun the slot by the loop's `latest_start`.
                 timer_job.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
+                # Under gevent, this passes an exception of a signal handler on to the main greenlet.
                 signals.forward_to_main_greenlet(error)
                 if is_schedule_mismatch(error, timer_job.job.path):
                     self.has_other_schedule = True
@@ -197,6 +202,7 @@ class AsyncSlotParticipation:
                     has_only_waited and isinstance(error, AcquireTimeoutError)
                 ):
                     return await self._warn_if_blocked()
+                # `latest_start` is when it gets too late to catch up on the slot; at the latest, the next planned time.
                 is_in_time = clock.wall() < latest_start(self.pending_run, timer_job.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
                     timer_job.log_error(
@@ -214,10 +220,13 @@ class AsyncSlotParticipation:
 
         `decorator_changes` keeps tracking the sessions of the job's decorators only if they have an open transaction.
         """
+        # With an open transaction, a decorator might commit the changes of a failed attempt. The loop then treats that
+        # decorator like code that has called the job directly.
         loop.is_in_transaction = decorator_changes.is_in_transaction()
         if not loop.is_in_transaction:
             decorator_changes.close()
         loop.latest_start = latest_start(self.pending_run, self.timer_job.catch_up_s)
+        # Under a timer, no caller sees what the job raises.
         loop.has_caller = False
         loop.on_reply = self._on_reply
         loop.on_work = self._on_work
@@ -241,6 +250,8 @@ class AsyncSlotParticipation:
         """
         max_hold_s = self.timer_job.unstoppable_after_s
         if self.loop is not None and max_hold_s < math.inf:
+            # `until_next_s` is the time from the end of ``max_hold`` to the next planned time, and the delay is at most
+            # half of it. `is_own` asks for the pause after a failure of this loop's own attempt.
             until_next_s = self.pending_run.next_planned_at - clock.wall() - max_hold_s
             delay_s = min(self.loop.next_attempt_delay_s(is_own=True), until_next_s / 2)
             self.hung_at = clock.now() + max_hold_s + max(_MIN_HUNG_GRACE_S, delay_s)
@@ -251,6 +262,7 @@ class AsyncSlotParticipation:
         name = self.pending_run.slot.name
         with suppress(ZkCoordError):
             runs = (await self.timer_job.job.read_history(Deadline(MIN_REQUEST_TIMEOUT_S))).runs
+            # The newest run is still going on, and no host has a run of this slot.
             if runs and runs[-1].state is SlotState.RUNNING and all(run.slot != name for run in runs):
                 reason = f"the run of {runs[-1].slot} is still going on, on {runs[-1].host}"
                 self.timer_job.warn_skipped(self.pending_run.slot, reason)

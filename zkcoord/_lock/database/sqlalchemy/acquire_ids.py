@@ -7,8 +7,11 @@ the same kind, as a read lock does. The id counts until the acquirer's request h
 objects that acquires return.
 
 A *request* is a unit of the application's work, such as a task or one call in a thread pool. A use of a session is
-recorded once for each request, not for each lock, so its cost does not grow with the number of locks. An *ordinary*
-lock is one that a transaction may keep until its commit: not the lock of a job or a leader.
+recorded once for each request, not for each lock, so its cost does not grow with the number of locks.
+
+A transaction that has written under a lock may *keep* it: the lock is then freed at the transaction's end, not at its
+release. An *ordinary* lock is one that may be kept (`_may_be_kept`): not the lock of a job or a leader. A grant's
+`_hold` is its acquired lock. The grants of re-entries share it, and its `grant_count` counts them all.
 """
 
 import sys
@@ -23,10 +26,11 @@ from zkcoord._lock.shared_thread import AppRequest, current_request
 
 _numbers = count(1)
 
-#: The latest acquire of this context. Its lock may be released.
+#: The latest acquire of this context. Its lock may have been released since.
 latest_acquire_id: ContextVar[AcquireId | None] = ContextVar("zkcoord.mark", default=None)
 
-#: The `SessionChanges` of the innermost job, work item or leader's function that this context is in; else None.
+#: The `SessionChanges` of the innermost job, work item or leader's function that this context is in; else None. That
+#: object tracks the call's transactions, for a rollback if it fails. It takes a grant's place in an `AcquireId`.
 current_session_changes: ContextVar[Any] = ContextVar("zkcoord.changes", default=None)
 
 
@@ -66,6 +70,8 @@ class AcquireId:
     def __init__(self, grant: Any) -> None:
         request = current_request()
         outer = current_acquire_id()
+        # If another request has left `outer` in the context, as the task that started this one may have, this request
+        # gets a `RequestContext` of its own.
         self.request_context: RequestContext = (
             outer.request_context
             if outer and outer.request_context.request == request
@@ -74,6 +80,7 @@ class AcquireId:
         self.number = next(_numbers)
         # For `has_raised`: the error that is being handled now. Only its id, since its frames may refer to a session.
         self._handled_error_id = id(sys.exception())
+        # A grant that is collected without a release no longer counts.
         self._grant = ref(grant, self.request_context.grants.discard)
         self.request_context.grants.add(self._grant)
         latest_acquire_id.set(self)
@@ -126,6 +133,7 @@ class AcquireId:
     def close(self) -> None:
         """At the release: record that no later code is under this grant."""
         self.request_context.grants.discard(self._grant)
+        # If the latest acquire's request has no grant left, go back to the nearest outer request that has one.
         latest_acquire_id.set(_nearest_with_grant(latest_acquire_id.get()))
 
 

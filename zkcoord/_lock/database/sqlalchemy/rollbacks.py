@@ -24,6 +24,7 @@ def roll_back_session(session: Any) -> bool:
 
     One for asyncio is left alone, since it cannot roll back without its event loop.
     """
+    # `root` is the outermost transaction. It has ended if the session has none afterwards, or another one.
     root = session.get_transaction()
     if not _is_for_asyncio(session):
         with signals.ignoring_errors():
@@ -41,25 +42,29 @@ async def roll_back_session_async(session: Any) -> bool:
         return roll_back_session(session)
     root = session.get_transaction()
     with signals.ignoring_errors():
-        # A rollback expires all objects, and under asyncio they cannot load themselves.
+        # A rollback expires all objects, and under asyncio they cannot load themselves. So note their loaded attributes
+        # now, and load those again afterwards. Only a session has objects, and only its transaction has the attribute
+        # ``session``.
         objects = list(session.identity_map.values()) if hasattr(root, "session") else []
         former = {state: loaded_values(state) for state in map(sys.modules["sqlalchemy"].inspect, objects)}
         await _run_with_timeout(session.rollback)
         try:
+            # An object that was added in the transaction is no longer persistent, and has no row to load.
             for query in reload_queries(
                 session, {state: former[state] for state in former if state.persistent}
             ):
                 await _run_with_timeout(query)
         finally:
+            # The queries may have begun a new transaction.
             if (reload_transaction := session.get_transaction()) is not None:
-                await _run_with_timeout(
-                    reload_transaction.close
-                )  # unlike the session's, this neither expires nor detaches objects
+                # Unlike the session's `close`, that of the transaction neither expires nor detaches objects.
+                await _run_with_timeout(reload_transaction.close)
     return root is None or session.get_transaction() is not root
 
 
 def _is_for_asyncio(owner: Any) -> bool:
     """Return whether a session or connection is the one within an ``AsyncSession`` or ``AsyncConnection``."""
+    # Only a connection has `exec_driver_sql`.
     return bool(owner.dialect.is_async) if hasattr(owner, "exec_driver_sql") else is_async(owner)
 
 

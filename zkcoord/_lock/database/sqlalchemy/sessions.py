@@ -6,6 +6,8 @@ bound to a ``Connection`` with an open transaction *joins* that transaction, and
 it.
 
 To *fence* a connection is to lock the row of a `SqlLock` in its transaction, which then cannot commit without the lock.
+
+A *grant* is the object that the acquire of a lock returns.
 """
 
 import sys
@@ -47,12 +49,14 @@ def check_will_commit(session: Any) -> None:
 
     Call this before the session begins: later, its rollback would also end the outer transaction.
     """
+    # An ``AsyncSession`` has the real session as its `sync_session`.
     if _would_join(getattr(session, "sync_session", session)):
         raise ConfigError(_JOINED_MESSAGE)
 
 
 def _would_join(session: Any) -> bool:
     """Return whether a session, once it begins, would join an open transaction of the ``Connection`` it is bound to."""
+    # In these two modes, of which the first is the default, the session's commit leaves the outer transaction open.
     if getattr(session, "join_transaction_mode", None) not in ("conditional_savepoint", "rollback_only"):
         return False
     return hasattr(session.bind, "in_transaction") and bool(session.bind.in_transaction())
@@ -60,16 +64,19 @@ def _would_join(session: Any) -> bool:
 
 def will_commit(session: Any) -> bool:
     """Return whether a session's changes wait for its own commit. In a migration, the ``Connection`` commits."""
-    with suppress(ConfigError):  # a release must not fail
+    # A lock's release may call this, and must not fail if `_connection_entries` raises.
+    with suppress(ConfigError):
         if entries := _connection_entries(session):
             return any(commits and transaction.is_active for _, transaction, commits in entries)
     return not _would_join(session)
 
 
 def would_flush(session: Any) -> bool:
-    """Return whether a flush may write. An object is also dirty if it has only got the values that it had."""
-    with signals.ignoring_errors():  # a release must not fail
+    """Return whether a flush may write; in doubt, True."""
+    # A lock's release may call this, and must not fail.
+    with signals.ignoring_errors():
         dirty = session.dirty
+        # An object is also dirty if it was only assigned the values that it had. `is_modified` compares them.
         if not (session.new or session.deleted) and len(dirty) <= _MAX_COMPARED:
             return any(map(session.is_modified, dirty))
     return True
@@ -79,7 +86,8 @@ def own_connections(session: Any) -> list[Any]:
     """
     Return the connections whose transactions the session has begun or will commit.
 
-    Raises `ConfigError` if it has joined an outer transaction, unless it follows SQLAlchemy's recipe for tests.
+    Raises `ConfigError` if it has joined an outer transaction, unless it follows SQLAlchemy's recipe for tests, which
+    is ``join_transaction_mode="create_savepoint"``.
     """
     is_own = {
         connection: _is_own(connection, transaction, commits)
@@ -129,6 +137,7 @@ def _connection_entries(session: Any) -> list[tuple[Any, Any, bool]]:
             for connection, connection_transaction, commits, _ in list(transaction._connections.values())
         ]
     except (AttributeError, TypeError, ValueError) as error:
+        # This is a `ConfigError`, which says that this release of SQLAlchemy lacks the private attribute.
         raise missing_error(
             "sqlalchemy", "SessionTransaction._connections", "find a session's connections"
         ) from error
@@ -146,8 +155,11 @@ def fence_writer(grants: Collection[TransactionGrant], connection: Any) -> None:
     """Fence a connection of a session that has flushed, with each grant, unless it surely has nothing to commit."""
     if not grants or is_autocommit(connection.connection.dbapi_connection):
         return
-    if not is_on_sqlite(connection) or _written_files(connection):  # SQLite may refuse a reader's first write
+    # A fence is a write, and SQLite may refuse the first write of a transaction that has only read.
+    if not is_on_sqlite(connection) or _written_files(connection):
         for grant in grants:
+            # This does nothing unless the grant is of a `SqlLock` in the connection's database. It raises
+            # `GrantLostError` if the database no longer has the lock.
             fence(grant, connection)
 
 
@@ -165,6 +177,7 @@ def _written_files(connection: Any) -> list[str]:
     driver = connection.connection.driver_connection
     if not driver.in_transaction:
         return []
+    # `is_on_sqlite` is false for aiosqlite's own connection, so its databases count without a check.
     return [
         path
         for _, schema, path in connection.exec_driver_sql("PRAGMA database_list").all()

@@ -2,9 +2,10 @@
 """
 Stores reservations on ZooKeeper: the implementation of `ReservationStore`.
 
-A *reservation* at PATH gives named holders *places*, which outlive their processes and can expire. Its
-*records*, the places and the pauses, are znodes right below PATH. Callers wait in the queue of an ordinary
-lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a place.
+A *reservation* at PATH gives named holders *places*, which outlive their processes and can expire. A *pause* keeps new
+places from being granted. The reservation's *records*, the places and the pauses, are znodes right below PATH. Callers
+wait in the queue of an ordinary lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a
+place. Its *grant* is the object that its acquire has returned.
 
 Expiry is judged by the server's clock. On ZooKeeper only a write shows that clock, as the ``mtime`` of a znode.
 """
@@ -72,11 +73,13 @@ class ZkReservationStore(ZkStore):
         reads: list[Any] = [KazooClient.get_children_async]
         if purpose == "take":
             reads += [KazooClient.get_async]
+        # `read_all` returns the replies in the order of the requests, with None for a znode that does not exist.
         names, *directory_reads = znodes.read_all(
             [(path, read) for read in reads], self._client, _remaining_deadline(deadline)
         )
         if directory_reads and directory_reads[0]:  # the directory was read, and exists
             directory_data, _ = directory_reads[0]
+            # `ordered_members` returns the children that are holders or waiters of a lock, oldest first.
             if directory_data or ordered_members(names or ()):
                 raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
@@ -84,20 +87,24 @@ class ZkReservationStore(ZkStore):
         records = self._read_records_at(paths, deadline)
         try:
             return RecordsSnapshot(records, 0 if purpose == "give back" else self._now_ms(records, deadline))
-        except ConfigError:  # these credentials may only read
+        except ConfigError:
+            # `_now_ms` has to write, and these credentials may only read.
             if purpose != "show":
                 raise
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
     def _read_records_at(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
         """Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests."""
+        # `data_requests` groups the reads into multi-reads. Each reply in a batch is (data, stat) or an exception.
         batches = znodes.read_all(data_requests(paths), self._client, _remaining_deadline(deadline))
         records = {}
         for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
             if not isinstance(reply, Exception):
                 records[path] = StoredRecord(reply[0], reply[1].version, reply[1].mtime)
+            # After any error but a missing znode, read that record alone. This usually raises the error as one of
+            # zkcoord's.
             elif not isinstance(reply, NoNodeError) and (record := (self.read([path], deadline))[0]):
-                records[path] = record  # mostly, that single read raises the error as one of zkcoord's
+                records[path] = record
         return records
 
     def add_first_place(self, data_prefix: bytes, data_suffix: bytes, deadline: SharedDeadline) -> None:
@@ -112,9 +119,11 @@ class ZkReservationStore(ZkStore):
         assert isinstance(grant, ZkGrant)
 
         def write(writes: TransactionRequest) -> None:
+            # `grant.name` is the holder's znode. With the version -1, the check only demands that it exists.
             writes.check(join(self._path, grant.name), -1)
             writes.create(path, data)
 
+        # The result is False if a write conflicts with the state of a znode, as when the holder's is gone.
         if not znodes.transaction(write, client=self._client, timeout=_remaining_deadline(deadline)):
             raise GrantLostError(self._path, grant.token, LossReason.DELETED.value)
 
@@ -144,6 +153,7 @@ class ZkReservationStore(ZkStore):
 
     def remove_queue_head(self, head_id: str, deadline: SharedDeadline) -> None:
         """Free the queue lock by deleting the znode that `queue_head_id` has named, if it still exists."""
+        # None deletes it whatever its version.
         self.delete(join(self._path, head_id), None, deadline)
 
     def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
@@ -176,6 +186,7 @@ class ZkReservationStore(ZkStore):
         Empty replies are left out, and so are znodes that are gone, or that these credentials may not read.
         """
         requests = [(path, read) for path in paths]
+        # The tuple has the errors for which a reply is None. The throwaway set keeps refused reads out of the log.
         with collecting_unreadable(set()):
             replies = znodes.read_all(
                 requests, self._client, _remaining_deadline(deadline), (NoNodeError, NoAuthError)
@@ -195,6 +206,7 @@ class ZkReservationStore(ZkStore):
 
         def write(writes: TransactionRequest) -> None:
             writes.create(probe)
+            # Of these three writes, only this one returns a stat, whose ``mtime`` is the time.
             writes.set_data(probe, b"")
             writes.delete(probe)
 

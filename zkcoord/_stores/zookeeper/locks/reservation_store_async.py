@@ -1,9 +1,10 @@
 """
 Stores reservations on ZooKeeper: the implementation of `AsyncReservationStore`.
 
-A *reservation* at PATH gives named holders *places*, which outlive their processes and can expire. Its
-*records*, the places and the pauses, are znodes right below PATH. Callers wait in the queue of an ordinary
-lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a place.
+A *reservation* at PATH gives named holders *places*, which outlive their processes and can expire. A *pause* keeps new
+places from being granted. The reservation's *records*, the places and the pauses, are znodes right below PATH. Callers
+wait in the queue of an ordinary lock, the *queue lock* at ``PATH/%line``. Only the holder of the queue lock adds a
+place. Its *grant* is the object that its acquire has returned.
 
 Expiry is judged by the server's clock. On ZooKeeper only a write shows that clock, as the ``mtime`` of a znode.
 """
@@ -71,11 +72,13 @@ class AsyncZkReservationStore(AsyncZkStore):
         reads: list[Any] = [KazooClient.get_children_async]
         if purpose == "take":
             reads += [KazooClient.get_async]
+        # `read_all` returns the replies in the order of the requests, with None for a znode that does not exist.
         names, *directory_reads = await znodes.read_all(
             [(path, read) for read in reads], self._client, _remaining_deadline(deadline)
         )
         if directory_reads and directory_reads[0]:  # the directory was read, and exists
             directory_data, _ = directory_reads[0]
+            # `ordered_members` returns the children that are holders or waiters of a lock, oldest first.
             if directory_data or ordered_members(names or ()):
                 raise other_use_error(path)
         children = [join(path, name) for name in names or ()]
@@ -85,20 +88,24 @@ class AsyncZkReservationStore(AsyncZkStore):
             return RecordsSnapshot(
                 records, 0 if purpose == "give back" else await self._now_ms(records, deadline)
             )
-        except ConfigError:  # these credentials may only read
+        except ConfigError:
+            # `_now_ms` has to write, and these credentials may only read.
             if purpose != "show":
                 raise
             return RecordsSnapshot(records, int(clock.wall() * 1000))
 
     async def _read_records_at(self, paths: list[str], deadline: SharedDeadline) -> dict[str, StoredRecord]:
         """Return the records at `paths`, by path, without those that are gone. A thousand take only a few requests."""
+        # `data_requests` groups the reads into multi-reads. Each reply in a batch is (data, stat) or an exception.
         batches = await znodes.read_all(data_requests(paths), self._client, _remaining_deadline(deadline))
         records = {}
         for path, reply in zip(paths, chain.from_iterable(batches), strict=True):
             if not isinstance(reply, Exception):
                 records[path] = StoredRecord(reply[0], reply[1].version, reply[1].mtime)
+            # After any error but a missing znode, read that record alone. This usually raises the error as one of
+            # zkcoord's.
             elif not isinstance(reply, NoNodeError) and (record := (await self.read([path], deadline))[0]):
-                records[path] = record  # mostly, that single read raises the error as one of zkcoord's
+                records[path] = record
         return records
 
     async def add_first_place(self, data_prefix: bytes, data_suffix: bytes, deadline: SharedDeadline) -> None:
@@ -113,9 +120,11 @@ class AsyncZkReservationStore(AsyncZkStore):
         assert isinstance(grant, AsyncZkGrant)
 
         def write(writes: TransactionRequest) -> None:
+            # `grant.name` is the holder's znode. With the version -1, the check only demands that it exists.
             writes.check(join(self._path, grant.name), -1)
             writes.create(path, data)
 
+        # The result is False if a write conflicts with the state of a znode, as when the holder's is gone.
         if not await znodes.transaction_async(
             write, client=self._client, timeout=_remaining_deadline(deadline)
         ):
@@ -147,6 +156,7 @@ class AsyncZkReservationStore(AsyncZkStore):
 
     async def remove_queue_head(self, head_id: str, deadline: SharedDeadline) -> None:
         """Free the queue lock by deleting the znode that `queue_head_id` has named, if it still exists."""
+        # None deletes it whatever its version.
         await self.delete(join(self._path, head_id), None, deadline)
 
     async def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
@@ -181,6 +191,7 @@ class AsyncZkReservationStore(AsyncZkStore):
         Empty replies are left out, and so are znodes that are gone, or that these credentials may not read.
         """
         requests = [(path, read) for path in paths]
+        # The tuple has the errors for which a reply is None. The throwaway set keeps refused reads out of the log.
         with collecting_unreadable(set()):
             replies = await znodes.read_all(
                 requests, self._client, _remaining_deadline(deadline), (NoNodeError, NoAuthError)
@@ -200,6 +211,7 @@ class AsyncZkReservationStore(AsyncZkStore):
 
         def write(writes: TransactionRequest) -> None:
             writes.create(probe)
+            # Of these three writes, only this one returns a stat, whose ``mtime`` is the time.
             writes.set_data(probe, b"")
             writes.delete(probe)
 

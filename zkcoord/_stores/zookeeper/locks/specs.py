@@ -1,9 +1,9 @@
 """
 Checks the arguments of each kind of ZooKeeper lock, and returns them as a *spec*. A wrong one raises `ConfigError`.
 
-A spec has a lock's path and options, and its `Rule`, which says whom the lock waits for. The rule depends on
-the *dialect*: the library, Curator or kazoo, whose names the lock's znodes use. A rule's *marker* is the part
-of such a name that shows the kind of lock.
+A spec has a lock's path and options, and its `Rule`, which says whom the lock waits for. The rule depends on the
+*dialect*: the scheme of names that the lock's znodes use, such as Curator's or kazoo's. A rule's *marker* is the part
+of such a name that shows the kind of lock. A *multi-lock* acquires the locks of several paths together.
 """
 
 from collections.abc import Mapping, Sequence
@@ -42,6 +42,7 @@ def zk_spec(
 ) -> Spec:
     """Check a lock's arguments, including its ACL, and return its spec. `rules` has the rule for each dialect."""
     acl = options["acl"]
+    # `spec_of` checks the other arguments, and picks the rule for `dialect`.
     return spec_of(
         path,
         rules,
@@ -64,6 +65,7 @@ def with_identifier(spec: Spec, identifier: object) -> Spec:
         raise ConfigError(f"identifier must be str, not {type(identifier).__name__}")
     if spec.rule.dialect != "kazoo" or spec.label is not None:
         raise ConfigError("identifier needs dialect='kazoo', and takes the place of label")
+    # The identifier becomes the whole data of the lock's znode, as with kazoo's own lock.
     return replace(spec, identifier=check_data("identifier", identifier.encode("utf-8", "backslashreplace")))
 
 
@@ -96,11 +98,13 @@ def multi_spec(
             f"all locks of a multi-lock must have the same dialect, not {' and '.join(sorted(dialects))}"
         )
     (path, rule), *other_queues = queues
+    # A spec has the first lock as its own path and rule, and the others in `more`.
     first_spec = zk_spec(path, {rule.dialect: rule}, reentrant=reentrant, dialect=rule.dialect, **options)
     return replace(first_spec, more=tuple(other_queues))
 
 
 def semaphore_spec(path: object, permits: object, **options: Unpack[CommonLockOptions]) -> Spec:
     """Return the spec of a semaphore. `permits` is its limit; None = the limit that is recorded on the server."""
+    # The 1 is the number of permits that the rule takes. A semaphore has only the dialect of this rule.
     rule = permit_rule(1, None if permits is None else check_count("permits", permits))
     return zk_spec(path, {rule.dialect: rule}, reentrant=False, dialect=rule.dialect, **options)

@@ -2,8 +2,8 @@
 Finds the deadlocks in a wait-for graph of locks, which `deadlocks` has built. No I/O.
 
 A *member* is the entry of one holder or waiter in a lock's queue. An *actor* is the thread, task, owner or session that
-a member belongs to. A *wait* is a waiting member, and its *blockers* are the members ahead that it waits for. An actor
-is *stuck* if it is in a deadlock, or waits behind one.
+a member belongs to; an *owner* is a name that a lock was given as ``owner=``. A *wait* is a waiting member, and its
+*blockers* are the members ahead that it waits for. An actor is *stuck* if it is in a deadlock, or waits behind one.
 
 A waiter can continue once all its blockers have gone or, with a semaphore, enough of them. So the stuck actors are
 found by elimination: remove the actors that wait for nothing, then those that wait only for removed actors, and so on.
@@ -96,6 +96,7 @@ class _Scan:
 
     def blocks(self, size: int) -> bool:
         """Return whether the stuck members among the first `size` blockers keep a waiter from continuing."""
+        # A paused scan has needed all `passed` blockers to exceed the permits, so a shorter prefix does not block.
         return self.available_permits < 0 and size >= self.passed
 
 
@@ -128,6 +129,7 @@ class StuckActors:
                     ).waiters.append((size, key))
         for scan in self._scans.values():
             scan.waiters.sort(key=lambda waiter: -waiter[0])
+        # Start each scan, with no freed weight.
         self._advance_scans([(scan, 0) for scan in self._scans.values()])
 
     def free(self, keys: Iterable[ActorKey]) -> None:
@@ -189,6 +191,7 @@ class StuckActors:
             scan, freed_weight = pending.pop()
             scan.available_permits += freed_weight
             while scan.available_permits >= 0 and scan.waiters:
+                # The last waiter has the shortest prefix, so it is the next to be unblocked.
                 size, key = scan.waiters[-1]
                 if size <= scan.passed:
                     scan.waiters.pop()
@@ -221,7 +224,8 @@ def find_cycles(waits: Waits, freed: Iterable[ActorKey] = ()) -> list[Cycle]:
         if start in groups and start not in covered:
             cycles.append(walker.shortest(start, groups[start], stuck_actors.blocked_by_holders))
             covered.update(cycles[-1])
-    # Some cycles need a member that only waits ahead. Only those remain if the others are resolved.
+    # The cycles so far consist of waits for holders. Assume that they are resolved. An actor that is still stuck is
+    # then in or behind a cycle that includes a wait for a member that is itself only waiting.
     stuck_actors.free(covered)
     for start in starts:
         while start in stuck_actors.stuck:
@@ -259,6 +263,7 @@ def _holder_components(stuck_actors: StuckActors) -> dict[ActorKey, set[ActorKey
 
     component_by_actor: dict[ActorKey, set[ActorKey]] = {}
     for nodes in _components(list[ActorKey | BlockerPrefix](stuck_actors.stuck), following):
+        # No node leads directly to itself, so a component of one node is no cycle.
         if len(nodes) > 1:
             keys = {node for node in nodes if not isinstance(node, BlockerPrefix)}
             component_by_actor |= dict.fromkeys(keys, keys)
@@ -275,7 +280,8 @@ def _components[N: Hashable](starts: Iterable[N], following: Callable[[N], Itera
     indexes: dict[N, int | None] = {}
     open_nodes: list[N] = []  # the visited nodes whose components are not complete
     roots: list[int] = []  # the indexes in `open_nodes` at which a component may begin
-    # The stack of the depth-first search: each node's index, and its successors that are still to be visited.
+    # The stack of the depth-first search: each node's index, and its successors that are still to be visited. The first
+    # entry stands for no node, and has `starts` as its successors.
     path = [(-1, iter(starts))]
     while path:
         current_index, successors = path[-1]
@@ -286,6 +292,7 @@ def _components[N: Hashable](starts: Iterable[N], following: Callable[[N], Itera
                 path.append((len(open_nodes), following(node)))
                 open_nodes.append(node)
                 break
+            # An edge back to an open node closes a cycle, so no component can begin after that node.
             while (index := indexes[node]) is not None and roots[-1] > index:
                 roots.pop()
         else:
@@ -324,6 +331,7 @@ class _CycleFinder:
             """Yield `start` and the actors that it waits for, the nearest first, and fill `reached_from`."""
             yield start
             pending = deque([start])
+            # How far each list was followed. Its blockers before that index were already reached, or left out.
             passed_counts = dict[BlockerList, int]()
             while pending:
                 key = pending.popleft()
@@ -341,6 +349,7 @@ class _CycleFinder:
             (key, wait, blocker_list.blockers[index])
             for key in reached()
             for wait, (blocker_list, size) in blocked(key)
+            # If `start` has no member in the list, the default `size` makes this false.
             if (index := self._first_indexes(blocker_list).get(start, size)) < size
         )
         edges = {key: (wait, blocker)}
@@ -352,6 +361,7 @@ class _CycleFinder:
     def _first_indexes(self, blocker_list: BlockerList) -> dict[ActorKey, int]:
         """Return the index of each actor's first member in a list."""
         if blocker_list not in self._indexes_by_list:
+            # Go backwards, so that an actor's first index overwrites its later ones.
             self._indexes_by_list[blocker_list] = {
                 blocker.actor.key: index
                 for index, blocker in reversed(list(enumerate(blocker_list.blockers)))

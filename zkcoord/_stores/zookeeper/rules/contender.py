@@ -9,7 +9,7 @@ A release deletes the member, and so does the end of its session. The rest is re
 
 A *queue* is the members in one directory, with the `Rule` that says which of them block a new member. A plain
 lock joins one queue, and a multi-lock joins several at once. Events and commands name a queue by its index. A
-*try* is a non-blocking acquire.
+*try* is a non-blocking acquire. An *owner* is the thread, task or name for which the lock is acquired.
 
 The machine gets events and returns commands. It does no I/O and has no clock: its caller must carry out the
 commands in order, and report the results as events.
@@ -21,7 +21,7 @@ commands in order, and report the results as events.
     QUEUED ──a try is behind others──► WITHDRAWING ──► ENDED as busy, or QUEUED if a blocker has gone
     CREATING ──ParentMissing──► PARENTS ──ParentsMade──► CREATING
     CREATING ──Connected, same session: was the create applied?──► RECOVERING ──► QUEUED or CREATING
-    any ──Connected with another session, or own member gone──► CREATING with a new name
+    CREATING, RECOVERING, QUEUED, CONFIRMING ──another session, or own member gone──► CREATING with a new name
     any ──Stop──► ENDED; `Abandon` has the members deleted
 
 A *paired node* is a member that the same owner already holds on the same path, on the other side of a read/write lock:
@@ -39,8 +39,12 @@ that fail cannot keep each other out of a free lock.
 A *heavy* try is a try for a write lock, several permits or several paths. It can fail while a lighter try would
 succeed, and its members would make that try fail too. So it lists first, and creates no member if the holders block it.
 
-A semaphore's *limit* is its number of permits, which is stored in its directory's data. Its waiters may *notify* the
-waiter behind them when they are granted, by a write to their own member; `semaphore_watches.py` has the scheme.
+A semaphore's *limit* is its number of permits, which is stored in its directory's data. A rule's *weight* is how many
+permits its member takes; it is 0 unless the lock is a semaphore.
+
+A semaphore's waiter that would have to watch many members joins a *chain* instead. There, the *first waiter* watches
+the children. Any other waiter relies on the waiter ahead, which *notifies* it when it is granted, by a write to its own
+member. `semaphore_watches.py` has the scheme.
 
 Three rules keep the machine small:
 
@@ -115,7 +119,7 @@ class Contender:
     The private methods that return commands leave them to the caller of `handle` too: none sends a request.
 
     Args:
-        queues: directory and rule of each queue, at least one. All must have the same dialect.
+        queues: directory and rule of each queue, at least one. All must have the same dialect (scheme of names).
         new_uuid: returns a new random UUID in canonical form; called once for each attempt.
         is_try: end as `Busy` if a blocking member is ahead.
         is_heavy: the acquire is a heavy try, which lists first and creates no member if the holders block it.
@@ -146,6 +150,8 @@ class Contender:
         self.position: int | None = None
         self.first_position: int | None = None
         self.head: str | None = None
+        # A `PathQueue` also keeps the acquire's member there (`node`), and the `decision` by the last list of its
+        # children. That decision is None while a list is on its way.
         self._queues = [PathQueue(directory, rule) for directory, rule in queues]
         self._new_uuid = new_uuid
         self._is_try = is_try
@@ -160,6 +166,8 @@ class Contender:
         self._prefix = ""  # of the current attempt's member in the first queue; empty before the first create
         # An ordered set of the watches, as (queue index, member name). An empty name is a semaphore's directory.
         self._watching: dict[tuple[int, str], None] = {}
+        # The plan's `decision` is None unless this is a waiter in a semaphore's chain. Its `has_watch` says that a
+        # watch on the children was requested, and has not fired since.
         self._watch_plan = SemaphoreWatchPlan()
         self._withdrawal_count = 0  # how many conditional deletes this try has sent
 
@@ -208,6 +216,7 @@ class Contender:
             case m.Withdrawn():
                 return self._withdrawn(event)
             case m.Stop():
+                # A try is leaving once it has found a blocker and has begun to withdraw.
                 is_leaving = bool(self._withdrawal_count) and self.phase in (Phase.WITHDRAWING, Phase.QUEUED)
                 if is_leaving and isinstance(event.cause, m.TimedOut | m.Refused):
                     # The server has already shown that the lock is busy.
@@ -217,6 +226,7 @@ class Contender:
                 self._watch_plan.has_watch = False
                 return self._list_again(is_watched=True) if self._watch_plan.is_first_waiter else []
             case m.PermitsAvailable():
+                # The session's regular check (see `_wait_for_permits`) has found that this member seems to fit.
                 return self._list_again(is_watched=False) if self._watch_plan.relies_on_predecessor else []
         assert_never(event)
 
@@ -234,6 +244,7 @@ class Contender:
             return self._end(m.PairedNodeGone())
         if not event.list_first:
             return self._begin()
+        # The caller sets `list_first` if a try of this lock has just failed.
         self.phase = Phase.LISTING_FIRST
         self._is_repeated = True
         return self._list_all()
@@ -283,6 +294,7 @@ class Contender:
             case Phase.OFFLINE | Phase.IDLE | Phase.LISTING_FIRST:
                 return self._begin()
             case Phase.WITHDRAWING:
+                # The try has already seen that the lock is busy, whichever session it has now.
                 return self._end(m.Busy())
             case Phase.PARENTS:
                 return [m.MakeParents()]
@@ -318,6 +330,8 @@ class Contender:
         for index, queue in enumerate(self._queues):
             queue.node = event.nodes[index]
         join_failure = self._join()
+        # `czxid` is part of the stat, and 0 if the reply has none. A single queue with its stat lacks nothing, since
+        # its list is on its way. `join_failure` is then empty.
         if join_failure or (len(self._queues) == 1 and event.nodes[0].czxid):
             return join_failure
         stat_reads = [
@@ -352,6 +366,7 @@ class Contender:
         if self._paired_node is not None:
             return self._end(m.PairedNodeGone())
         for queue in self._queues:
+            # The caller has given no limit, and a missing directory has none stored.
             if queue.rule.weight and queue.rule.limit is None:
                 return self._end(m.BadLimit(queue.directory, None))  # a new semaphore needs a limit
         return [m.MakeParents()]
@@ -380,6 +395,7 @@ class Contender:
             # The limit has shrunk: holders may look like waiters now.
             if (event.limit or 0) < (queue.limit or 0):
                 self._watch_plan.non_notifying_members |= {name for _, name in self._watching}
+            # Only a list that has set a watch on the children can keep `has_watch` true.
             self._watch_plan.has_watch &= event.is_watched
             queue.limit = event.limit
             if event.limit is None and queue.rule.limit is not None:
@@ -387,10 +403,15 @@ class Contender:
                 if conflicts:  # it is the directory of another lock: write nothing there
                     return self._end(m.Conflicted(queue.directory, conflicts))
                 return [m.RecordLimit(self._prefix, event.queue_index, queue.rule.limit)]
+            # This is an outcome if the stored limit is missing, is not the caller's, or is below the weight.
             bad_limit = queue.bad_limit_outcome(event.limit)
             if bad_limit:
                 return self._end(bad_limit)
+        # The result is `Granted`, `Blocked`, `MemberMissing` or `Conflict`. The last argument says that the member is a
+        # paired read member.
         queue.decision = queue.decide(children, self._paired_node, bool(self._paired_sequence))
+        # Only a semaphore has a limit. Its granted member notifies if a member behind may think that it still waits.
+        # The last argument of that check says whether this member has had to wait.
         has_permits = queue.limit is not None and isinstance(queue.decision, Granted)
         if has_permits and must_notify_successor(
             children, queue.member_name, queue.limit or 0, bool(self.first_position)
@@ -402,12 +423,14 @@ class Contender:
         self, queue: PathQueue, children: Sequence[str], limit: int | None
     ) -> list[m.Command]:
         """Handle a list in the phase LISTING_FIRST. Once all queues are listed, create the members or end as busy."""
+        # `is_busy` says that the oldest member, which is a holder, blocks a new member of this rule.
         if self._is_repeated and is_busy(children, queue.rule):
             return self._end(m.Busy())
         if (paired := self._paired_node) is not None:
             if paired.name not in children:
                 return self._end(m.PairedNodeGone())
             children = [name for name in children if name != paired.name]
+        # Here, `Granted` only means that the list gives no reason against a create.
         queue.decision = (self._is_heavy and queue.blocked_by_holders(children, limit)) or Granted()
         if not all(other.decision for other in reversed(self._queues)):
             return []
@@ -474,6 +497,7 @@ class Contender:
         if event.will_not_notify:
             return self._mark_non_notifying(event.name)
         queue = self._queues[event.queue_index]
+        # The empty name is a semaphore's directory.
         has_limit_changed = not event.name and event.limit != queue.limit and queue.decision is not None
         if (event.queue_index, event.name) not in self._watching or not has_limit_changed:
             return []
@@ -483,6 +507,7 @@ class Contender:
     def _fired(self, event: m.WatchFired) -> list[m.Command]:
         """Handle a watch that has fired: a member ahead was written or deleted, or a semaphore's directory changed."""
         is_written = not event.is_deleted and event.name and (event.queue_index, event.name) in self._watching
+        # A watch fires only once. Outside a chain, a write is no notification, so set the watch again.
         if is_written and self._watch_plan.decision is None:
             return [m.Watch(event.queue_index, event.name)]  # only its data changed
         if is_written:
@@ -499,6 +524,7 @@ class Contender:
         if (index, name) not in self._watching:
             return []
         del self._watching[index, name]
+        # A waiter in a chain has lost the member ahead, which can no longer notify it.
         if name and self._watch_plan.decision is not None:
             return self._mark_non_notifying(name)
         queue = self._queues[index]
@@ -533,6 +559,7 @@ class Contender:
             return []
         self.phase = Phase.ENDED
         nodes = tuple([queue.node for queue in self._queues if queue.node])
+        # A grant's fencing token is the `czxid` of its member. None stands for that of the new member.
         token = self._paired_node.czxid if self._paired_node and self._paired_sequence else None
         return [m.Finish(m.Acquired(nodes, self.first_position or 0, token))]
 
@@ -546,6 +573,7 @@ class Contender:
         check regularly whether it fits, in case that waiter is stalled.
         """
         plan = self._watch_plan
+        # `choose_watches` also makes the waiter join or leave the chain, which decides the two conditions below.
         commands = self._watch(0, (*plan.choose_watches(blocked), _DIRECTORY))
         if plan.is_first_waiter and not plan.has_watch:
             commands += self._list_again(is_watched=True)
@@ -561,9 +589,11 @@ class Contender:
         """
         blocked = self._watch_plan.decision
         self._watch_plan.non_notifying_members |= {name}
+        # `blocked.name` is the nearest member ahead, and `blocked.waiters` counts the members ahead that wait too.
         if blocked is None or not blocked.waiters or name != blocked.name:
             return []
-        # Only the first waiter needs the watch, and a list without a watch can be shared with other waiters.
+        # Only the first waiter needs the watch on the children, and a list without a watch can be shared with other
+        # waiters. So set it only if this waiter expects to be the first now.
         return self._list_again(is_watched=has_notified or blocked.waiters <= _MAX_WAITERS_NEAR_HEAD)
 
     def _list_again(self, *, is_watched: bool) -> list[m.Command]:
@@ -593,6 +623,7 @@ class Contender:
                     return self._end(m.Conflicted(queue.directory, children))
                 case MemberMissing():
                     return self._restart()
+                # `name` is the nearest blocker, `head` the oldest, and `position` the number of blockers.
                 case Blocked(name, head, position) as blocked:
                     self._record_position(position, head)
                     if self._is_try:
@@ -645,8 +676,9 @@ class Contender:
         """
         if self._withdrawal_count == _MAX_WITHDRAWALS:
             return self._end(m.Busy())
-        # Check the oldest and the nearest blockers alternately. The oldest members hold the lock, and mostly
-        # stay. In a queue that moves fast, the nearest ones stay longer.
+        # Check the oldest and the nearest blockers alternately. The oldest members hold the lock, and mostly stay. In a
+        # queue that moves fast, the nearest ones stay longer. Only a semaphore fills `also_watch` and `oldest`, since
+        # it may take several members to block it.
         if self._withdrawal_count % 2:
             blockers = (blocked.name, *blocked.also_watch)
         else:
@@ -668,6 +700,7 @@ class Contender:
     def _abandon_members(self) -> list[m.Command]:
         """Remove all watches, and have the members deleted."""
         commands = self._watch(_NO_QUEUE, ())
+        # There is no member before the first create, or after a create that has failed for a missing directory.
         if self._prefix and self.phase is not Phase.PARENTS:
             commands += [
                 m.Abandon(index, queue.prefix, queue.node) for index, queue in enumerate(self._queues)
@@ -683,5 +716,6 @@ class Contender:
 
 def _may_linger(blocked: Blocked) -> bool:
     """Return whether the blocker may be a lock with ``linger=``, which is exclusive and the only member ahead."""
+    # `parse` returns None for a name that is no member's. A "latch" is a member of Curator's ``LeaderLatch``.
     holder = parse(blocked.head)
     return blocked.position == 1 and holder is not None and holder.kind in ("exclusive", "latch")

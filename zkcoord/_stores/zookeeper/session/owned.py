@@ -6,6 +6,10 @@ takes over the socket, so that threads can send requests and read replies themse
 
 The `KazooClient` remains usable: the user's requests are sent on the same connection, in order, and kazoo's own code
 handles their replies. kazoo keeps unsent requests in ``client._queue``, and sent ones in ``client._pending``.
+
+A *hold* is a lock that this session has acquired. The session's *service thread* does its background work, such as
+heartbeats. The session puts the replies to the user's requests, and kazoo's watch events, into its queue
+``kazoo_replies``.
 """
 
 import logging
@@ -44,7 +48,7 @@ _has_warned = False
 
 def is_supported() -> bool:
     """
-    Whether `create_session` works in this process. If not, use `borrowed`, which is a little slower.
+    Whether `create_session` works in this process. If not, use the module `borrowed`, which is a little slower.
 
     It does not work with unknown releases of kazoo, with gevent, or without epoll and eventfd.
     """
@@ -84,6 +88,7 @@ class OwnedConnectionHandler(ConnectionHandler):
     def _read_header(self, timeout_s: float) -> tuple[Any, bytes, int]:
         """Read a reply to a login. All other replies come through the `OwnedSession`."""
         packet = super()._read_header(timeout_s)
+        # Raise if a SASL login has had too many rounds: with a server without SASL, kazoo would continue forever.
         check_sasl_round(packet[0].xid)
         return packet
 
@@ -104,10 +109,14 @@ class OwnedConnectionHandler(ConnectionHandler):
 
         Return `STOP_CONNECTING` if the client was closed or its login was refused; None if kazoo is to connect again.
         """
+        # `admission` records how servers refuse this client. Its `pause` sleeps if too many connections in a row were
+        # brief. Its `connect` makes the attempt, and raises a refusal as `ConnectionDropped`, so that kazoo tries the
+        # next server.
         admission = self.session.service.admission
         server = (host, hostip, port)
         admission.pause(self.client, self.session.timeout_s)
         client = self.client
+        # The session is proven alive only from this time before the connect request, not from the reply.
         sent = now()
         state = KeeperState.CONNECTING
         self._socket = None
@@ -123,16 +132,21 @@ class OwnedConnectionHandler(ConnectionHandler):
             self.asked.clear()
             session_id: Any = client._session_id
             log_later(log, "session.connected", logging.INFO, session=hex(session_id), timeout_s=timeout_s)
+            # The subject of the client's certificate counts towards the size limit of a create, and the file may have
+            # changed since the last connection.
             self.session.budget.identities.read_certificate()
             self.session.on_connected(self._socket, session_id, timeout_s, sent)
             try:
                 self._serve(PingPolicy(timeout_s))
             finally:
+                # The session has read the replies, so kazoo has not seen all transaction ids. kazoo sends the newest
+                # one at the next connect.
                 client.last_zxid = max(client.last_zxid, self.session.zxid)
                 if self.session.close_error_code == LOGIN_REQUIRED:
                     admission.record_login_required()
                 self.session.on_disconnected()
                 log_later(log, "session.disconnected", logging.INFO, state=client.state)
+            # `_serve` has returned without an error, so the client is closed.
             self.session.lose_all_holds(LossReason.CLOSED)
             state = KeeperState.CLOSED
         except SessionExpiredError:
@@ -166,7 +180,10 @@ class OwnedConnectionHandler(ConnectionHandler):
                 session.read_arrived()  # a process that was stalled has not read the socket yet
                 if self._next_ping_action_at(ping_policy) <= moment:
                     self._ping_or_leave(ping_policy)
+            # `short_timeout_s` is a sixth of the session timeout: the wait before a ping with `is_hurried`.
             wait_s = min(max(left_s, 0.0), ping_policy.short_timeout_s)
+            # `poll_socket` waits for work, and reads the replies. The session is *starved* if other threads keep the
+            # GIL. The service thread then reads its replies itself, and this thread sleeps longer.
             session.poll_socket(2 * ping_policy.short_timeout_s if session.is_starved else wait_s)
             while not session.kazoo_replies.empty():
                 if self._handle_kazoo_message(*session.kazoo_replies.get()) == CLOSE_RESPONSE:
@@ -203,17 +220,20 @@ class OwnedConnectionHandler(ConnectionHandler):
                 continue
             if _sets_watch(request):
                 self.asked.append(request.path)
+            # The 0 stands for the xid, which `_handle_kazoo_message` fills in.
             self.client._pending.append((request, async_result, 0))
             queue.popleft()
             marker = _auth_reply_marker if request.type == Auth.type else _reply_marker
+            # A request is its operation, its body, the marker that comes back with its reply, and a watch. The watch is
+            # None, since kazoo keeps the user's watchers itself.
             self.session.send_requests(self.session.kazoo_replies, [(request.type, body, marker, None)])
 
     def _handle_kazoo_message(self, marker: object, code: int, data: bytes, offset: int) -> object:
         """
         Let kazoo handle a message from ``kazoo_replies``: the reply to the user's oldest request, or a watch event.
 
-        `marker` is a function that only identifies the kind of message. Return `CLOSE_RESPONSE` if the
-        session is closed.
+        `marker` is a function that only identifies the kind of message. For a reply, `code` is its error code, or 0.
+        The message's body begins at `offset` in `data`. Return `CLOSE_RESPONSE` if the session is closed.
 
         Raises:
             AuthFailedError: the server has refused an authentication.
@@ -223,6 +243,7 @@ class OwnedConnectionHandler(ConnectionHandler):
             return None
         if code == protocol.CONNECTION_LOSS and not data:
             return None  # kazoo itself reports the lost connection
+        # Each entry is a request, its future and its xid.
         pending: Any = self.client._pending
         if marker is _auth_reply_marker:
             # ZooKeeper does not queue authentications, so their replies can overtake those to older requests.
@@ -233,9 +254,10 @@ class OwnedConnectionHandler(ConnectionHandler):
                 raise AuthFailedError("refused by the server")
             auth_entry[1].set(True)
             return None
+        # The header is right before the body.
         header, _ = ReplyHeader.deserialize(data, offset - protocol.REPLY_FIELDS_BYTES)
         request, async_result, _ = pending[0]
-        # The `OwnedSession` chose the xid when it sent the request.
+        # The `OwnedSession` chose the xid when it sent the request, and kazoo checks that it is that of the reply.
         pending[0] = request, async_result, header.xid
         response = self._read_response(header, data, offset)
         if _sets_watch(request):
@@ -271,6 +293,7 @@ def create_session(
     """
     session = (EncryptedSession if client.use_ssl else OwnedSession)(client, name, tick_s, revive)
     session.service.ensure_running()
+    # This replaces the method by which kazoo queues a request, since that can swallow Ctrl-C or block.
     kazoo_private.replace_call(client, session.wake)
     connection: Any = client._connection
     connection.__class__ = OwnedConnectionHandler
@@ -279,7 +302,8 @@ def create_session(
     connection.servers = connection.handler.servers
 
     def is_watched(path: str) -> bool:
-        # In this order: kazoo first stores the watcher, then the path is removed from `asked`.
+        # The session calls this to learn whether the user watches a path through kazoo. Check `asked` first: kazoo
+        # stores the watcher before the path is removed from `asked`.
         return path in connection.asked or path in client._data_watchers or path in client._child_watchers
 
     session.is_watched_by_others = is_watched  # type: ignore[method-assign]
