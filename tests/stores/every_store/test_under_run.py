@@ -7,12 +7,13 @@ import subprocess
 import sys
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.support.subprocesses import cli
-from tests.support.waiting import wait_until
-from zkcoord import ZkLock
+from tests.support.waiting import PATIENCE_S, wait_until
+from zkcoord import Semaphore, ZkLock
 from zkcoord._runtime import clock
 from zkcoord.recipes import SlotFailedError, once
 from zkcoord.recipes._jobs.reruns import how_to_rerun
@@ -241,6 +242,29 @@ def test_an_acquire_that_would_wait_for_the_command_raises_at_once(
     variables = {"STORE": store, "CALLS": "\n".join(calls), "OTHER": f"sqlite:///{tmp_path}/other.db"}
     code, out, err = under_run(hosts_of(kind), [*options.split(), path], LOCKS, **variables)
     assert (0, [*calls.values()]) == (code, out.splitlines()), err
+
+
+BEHIND_A_WAITER = """
+import os, sys, zkcoord
+
+sys.stdin.read()
+zkcoord.Semaphore(os.environ["ZKCOORD_LOCK_PATH"], permits=None).acquire(timeout=5)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["zookeeper", "sqlite"])
+def test_a_waiter_does_not_add_to_the_stored_limit_of_a_semaphore(kind, hosts_of, use, path):
+    hosts = use(hosts_of(kind))
+    semaphore = Semaphore(path, permits=1)
+    command = "run", "--permits", "1/1", path, "--", sys.executable, "-c", BEHIND_A_WAITER
+    with ThreadPoolExecutor() as pool, cli.start(hosts, *command, stdin=subprocess.PIPE) as process:
+        wait_until(semaphore.queue)
+        waiter = pool.submit(lambda: semaphore.acquire(timeout=PATIENCE_S).release())
+        wait_until(lambda: 2 == len(semaphore.queue()))
+        _, _, err = cli.finish(process)
+        waiter.result()
+    assert "HeldByRunError" in err
 
 
 WAITERS = {
