@@ -12,6 +12,9 @@ STALL_S = 0.1
 #: How many of the latest stalls are remembered.
 _MAX_STALLS = 128
 
+#: The start of every text that blames a stall of this process, as opposed to a slow store.
+STALL_PREFIX = "this process was stalled"
+
 
 class StallTracker:
     """The latest stalls of one thread, which alone calls `record_run`. The caller passes in all times."""
@@ -68,6 +71,6 @@ class StallTracker:
             return ""
         stalled_s = sum(end - begin for begin, end in stalls_in_term)
         return (
-            f"this process was stalled for {stalled_s:.1f} of the last {moment - since:.1f} s (calls that hold the GIL,"
+            f"{STALL_PREFIX} for {stalled_s:.1f} of the last {moment - since:.1f} s (calls that hold the GIL,"
             f" a pause, or no CPU): move such work to another process, or raise {setting}"
         )
