@@ -92,6 +92,11 @@ def test_versions():
     assert "version" not in levels([replace(LEADER, version="3.10.0")])
 
 
+def test_version_that_is_too_old_is_found_beside_one_with_two_digits():
+    mixed = [replace(LEADER, version="3.10.0"), replace(FOLLOWER, version="3.5.9")]
+    assert "3.5.9 is too old" in text(mixed, "version")
+
+
 def test_session_that_ends_before_a_cut_off_server_notices():
     short = [replace(server, negotiated_s=6.0) for server in HEALTHY]
 
