@@ -165,3 +165,12 @@ def test_a_leader_that_names_no_servers_is_not_taken_for_the_only_one(
     with EmbeddedServer() as server, connected(CliSettings(hosts=server.hosts)) as coordinator:
         asked = [("127.0.0.1", server.port)]
         assert unasked == liveness._count_unasked(CliSettings(), coordinator.client, asked)
+
+
+def test_the_hint_says_that_the_number_of_servers_is_unknown(monkeypatch):
+    monkeypatch.setattr(liveness, "send_four_letter_word", lambda *_: "Mode: leader\n")
+    monkeypatch.setattr(liveness, "_list_server_connections", lambda *_: ([], True))
+    with EmbeddedServer() as server, connected(CliSettings(hosts=server.hosts)) as coordinator:
+        connections = liveness.list_connections(CliSettings(), coordinator)
+    assert connections.client_state(OTHER.session).is_connected is None
+    assert "the number of servers is unknown" in (connections.hint() or "")
