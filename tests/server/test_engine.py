@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from tests.support.servers.zk_raw import create, multi, path_watch
+from zkcoord import ConfigError
 from zkcoord.server import ServerEngine, Settings, engine
 from zkcoord.server import records as r
 from zkcoord.server.codes import Code, EventType, Op
@@ -75,6 +76,12 @@ def test_an_engine_with_a_secret_resumes_a_session_only_with_the_password_that_i
 
     assert accepted(driver.connect(2, session=session)).session_id == session.session_id
     assert accepted(driver.connect(3, session=guessed)).session_id == 0
+
+
+@pytest.mark.parametrize("secret", [b"", b"x" * 65, "text"], ids=["empty", "long", "str"])
+def test_an_unusable_secret_is_refused_at_once(secret) -> None:
+    with pytest.raises(ConfigError, match="1 to 64 bytes"):
+        ServerEngine(START, Settings(), first_session_id=100, secret=secret)
 
 
 def test_time_is_the_drivers(driver: Driver) -> None:
