@@ -130,7 +130,7 @@ def poll_interval_s(
         wanted_s = min(max(waited_s, _MIN_DISCONNECTED_PAUSE_S), _MAX_DISCONNECTED_PAUSE_S)
     else:
         min_pause_s = max(_PAUSE_PER_WAITER_S * _count_similar_waiters(reply, mode, waiter_counts), answer_s)
-        # `remaining_s` is the time until the lock is free, unless its holder renews it. No pause is longer.
+        # `remaining_s` is the time until the lock is free, unless its holder renews it.
         wanted_s = min(reply.remaining_s, max(_own_pause_s(reply, mode, waited_s), min_pause_s))
     return min(wanted_s, waiter_entry.ttl_s / _PAUSES_PER_ENTRY_TTL)
 

@@ -24,7 +24,7 @@ _WORDS = rf"\b(every\w*|(?!second\b){_UNIT}|\w*(day|night)s?|week\w+|\w*({_UNIT}
 #: Words for periods, whose misspellings are suspect.
 _PERIODS = ("minute", "hour", "hourly", "day", "daily", "week", "weekly", "month", "monthly")
 
-# Only the patterns below get a name refused. They are narrower, since a suspect name may come from data, as
+# The patterns below get a name refused. They are narrower, since a suspect name may come from data, as
 # "@acme/api@1.4", "Outer$Inner" or "payday" do.
 
 #: A substitution or variable of a shell, a field of strftime, and the placeholder of a template.
