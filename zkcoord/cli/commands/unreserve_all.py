@@ -73,8 +73,8 @@ def _places_under(admin: BaseAdmin, root: str) -> list[PlaceRecord]:
 
     A listing may use this host's clock, so each reservation is read again with the server's time.
     """
-    # `read_reservations` returns only what a finished walk through the locks has seen. The empty `deque` runs that walk
-    # to its end, and discards its results.
+    # On ZooKeeper, `read_reservations` returns only what a finished walk through the locks has seen. The empty `deque`
+    # runs that walk to its end, and discards its results.
     deque(admin.locks(root, with_waiters=False), maxlen=0)
     # This raises if these credentials may not list `root` itself.
     admin.check_readable(root)

@@ -3,7 +3,7 @@ What operators see of a rate limit: how much of each window is used, and a pause
 
 A *window* is one limit, such as 100 starts a minute. The *main* window has the rate limit's own count and period. The
 *rate record* stores the recent starts of all windows, and a *claim* for each process that waits. A *pause* is a record
-that delays all calls until it expires.
+that delays the calls that have no start yet.
 
 Release 2.3.0 instead stored each start as a record of its own, in the form of a reservation's *place*: a record with a
 lifetime, the name of its *holder*, and the number of places that this holder allows.

@@ -123,7 +123,7 @@ class StaleReadCheck:
         """Raise `ConfigError` if the transaction has read old rows under one of the locks that a write is under."""
         if self._read_at == -inf:  # it has read nothing from an old snapshot
             return
-        # `plain_grants` yields the locks that the statement runs under, except those of jobs and leaders.
+        # `plain_grants` yields the locks that the statement runs under, except those that no transaction may keep.
         for grant in acquire_id.plain_grants():
             if self.has_stale_read_under(grant):
                 raise self.refuse(grant)
