@@ -25,7 +25,7 @@ class _Logger(logging.Logger):
 
     def isEnabledFor(self, level: int) -> bool:
         if level >= logging.WARNING:
-            # This does nothing unless gevent is in use, and the exception that is being handled is a signal handler's.
+            # Under gevent, this passes on the exception that is being handled, if it is a signal handler's.
             signals.forward_to_main_greenlet(sys.exception())
         return super().isEnabledFor(level)
 
