@@ -163,7 +163,7 @@ class QueueRequests:
         if other_prefixes:
             paths += [self.path_of(queue_index, name) for queue_index, name in enumerate(other_prefixes, 1)]
             creates = [Create(path, data, list(self.acl), EPHEMERAL_SEQUENTIAL) for path in paths]
-            # This raises if the servers could not read the transaction back from their logs.
+            # By default, this raises if the servers could not read the transaction back from their logs.
             try:
                 self.session.budget.check_record(creates)
             except ConfigError as too_large:
@@ -190,7 +190,6 @@ class QueueRequests:
             acquire.post(self.on_create_failed(prefix, paths, error))
             return []
         if other_prefixes:
-            # A transaction that is too large would leave containers without a first child, which are never removed.
             bytes_per_create = len(data) + len(protocol.pack_acl(self.acl)) + _FRAMING_BYTES
             # Create the directories only if the transaction fits into a request. One that is too large would leave
             # containers without a first child, which are never removed.
