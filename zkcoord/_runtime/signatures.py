@@ -61,19 +61,24 @@ def _without_annotations(function: Any, follow_wrapped: bool) -> Any:
 
 
 def set_signature(wrapper: Any, signature: inspect.Signature) -> None:
-    """Give a wrapper a signature and its annotations, so that the decorators above it see them, too."""
+    """
+    Give a wrapper a signature and its annotations, so that the decorators above it see them, too.
+
+    The annotations are set in two ways, neither of which evaluates one now:
+
+    * A decorator above gets them from ``__annotate__``, which is all that `functools.wraps` copies. That function
+      returns all hints if strings are wanted, and otherwise only those that can be evaluated.
+    * The wrapper itself has all hints in ``__annotations__``. Assigning that would clear ``__annotate__``. So it is
+      read while `hints` is still empty, and the dict that Python then caches is filled in place.
+    """
     wrapper.__signature__ = signature
     wrapper.__annotations__ = {}
     hints: dict[str, object] = {}
-    # `functools.wraps` copies only ``__annotate__``, so a decorator above gets its hints from this function: all of
-    # them as strings, and otherwise only those that can be evaluated.
     wrapper.__annotate__ = lambda form: (
         annotations_to_string(hints)
         if form == Format.STRING
         else {name: hint for name, hint in hints.items() if _resolves(hint, wrapper)}
     )
-    # Reading the attribute calls ``__annotate__``, and Python caches the result, which is still empty. Filling that
-    # dict gives the wrapper itself all hints, and resolves none of them now.
     cached_annotations = wrapper.__annotations__
     parameter_hints = [(name, parameter.annotation) for name, parameter in signature.parameters.items()]
     for name, hint in *parameter_hints, ("return", signature.return_annotation):

@@ -1,11 +1,15 @@
 """
 The decorator `locked` for generators: they hold the lock from their first step until they end or are closed.
 
-A *step* is one run of the generator, up to its next ``yield``. The steps may run on different threads or
-tasks, so the lock's owner is the generator itself, as a `GeneratorOwner`. That owner *joins* the thread or
-task that runs a step, so that the code in the step can re-enter the lock. It *leaves* a thread after each
-step, but a task only when another task runs a step, or the generator ends. The *consumer* is the code that
-takes the generator's values. A *grant* is what acquiring the lock returns.
+A *step* is one run of the generator, up to its next ``yield``. The *consumer* is the code that takes the generator's
+values. A *grant* is what acquiring the lock returns.
+
+A lock's owner, who may re-enter it, is usually a thread or task. But the steps may run on different ones, and one
+thread may advance many generators. So the owner is the generator itself, as a `GeneratorOwner`:
+
+* `join` lets a thread or task re-enter the lock, in place of the one that joined before. `leave` ends that.
+* A task stays joined between steps, since it is the consumer. A thread does not, since it may go on to another job of
+  its pool. After each step, `suspend` lets only its current job, the consumer, re-enter.
 """
 
 import inspect
@@ -68,17 +72,19 @@ def wrap_generator(
         return function(*arguments, **(keywords if grant is None else {**keywords, grant: held_grant}))
 
     def for_threads(*arguments: object, **keywords: object) -> Generator[object, object, object]:
-        """Acquire the lock, and delegate to the user's plain generator."""
+        """
+        Acquire the lock, and delegate to the user's plain generator.
+
+        While `is_acquiring` is true, the joined thread acquires as this owner, unless it holds the lock already. A
+        timeout after that comes from the user's code, and does not mean that this lock is busy.
+        """
         owner = GeneratorOwner()
         try:
-            # While `is_acquiring` is true, the joined thread acquires as this owner, unless it holds the lock already.
             owner.join(current_thread_owner())
             with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
                 return (yield from _OwnedGenerator(start(arguments, keywords, held_grant), owner))
         except AcquireTimeoutError as error:
-            # If the lock was acquired, the timeout comes from the user's code, and does not mean that this lock is
-            # busy.
             if not owner.is_acquiring or busy is None:
                 raise
             owner.leave()
@@ -87,13 +93,21 @@ def wrap_generator(
             owner.leave()
 
     async def for_tasks(*arguments: object, **keywords: object) -> AsyncGenerator[object, object]:
-        """Acquire the lock, and pass values and exceptions between the consumer and the user's async generator."""
+        """
+        Acquire the lock, and pass values and exceptions between the consumer and the user's async generator.
+
+        It acquires as `for_threads` does. The loop takes the place of ``yield from``, which async generators lack.
+
+        ``async with`` opens a *cancel scope* on the grant's stack `_scopes`, unless the lock has ``on_lost="signal"``.
+        The scope cancels its task when the lock is lost. That must hit a step, never the consumer's own code. So the
+        scope is closed before each ``yield``, and a new one is opened after it, for the task that runs the next step. A
+        loss in between cancels nothing, so `check` raises for it when the consumer asks for the next value.
+        """
         owner = GeneratorOwner()
         try:
             owner.join(current_task_owner())
             async with lock_of(arguments, keywords) as held_grant:
                 owner.is_acquiring = False
-                # A grant's cancel scope cancels its task when the lock is lost. With ``on_lost="signal"`` it has none.
                 cancels_on_loss = bool(getattr(held_grant, "_scopes", None))
                 async with aclosing(start(arguments, keywords, held_grant)) as generator:
                     next_step = generator.__anext__
@@ -102,11 +116,8 @@ def wrap_generator(
                             value = await next_step()
                         except StopAsyncIteration:
                             return
-                        # Close the scope while the consumer runs: a loss cancels the task that waits for a
-                        # value, never the consumer's own code.
                         if cancels_on_loss:
-                            # `_scopes` is the grant's stack of cancel scopes. None says that the block has ended
-                            # without an error.
+                            # None says that the scope ends without an error.
                             held_grant._scopes.pop().close(None)
                         try:
                             next_step = partial(generator.asend, (yield value))
@@ -115,7 +126,6 @@ def wrap_generator(
                         except BaseException as thrown:
                             next_step = partial(generator.athrow, thrown)
                         else:
-                            # No scope was open while the consumer ran. `check` raises if the lock was lost meanwhile.
                             if cancels_on_loss and not held_grant.is_released:
                                 held_grant.check()
                         finally:
@@ -123,7 +133,6 @@ def wrap_generator(
                             if running_task() is not None:
                                 owner.join(current_task_owner())
                         if cancels_on_loss:
-                            # Open a new scope, for the task that runs the next step.
                             held_grant._begin_scope()
         except AcquireTimeoutError as error:
             if not owner.is_acquiring or busy is None:

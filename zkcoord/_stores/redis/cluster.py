@@ -174,7 +174,9 @@ class ClusterConnection:
 
     def group_by_node(self, keys: Iterable[str]) -> list[list[str]]:
         """
-        Group keys by the node that had them last. Keys of unknown nodes form one group; those of suspects are left out.
+        Group keys by the node that had them last, so that each group can go to its node in one round trip.
+
+        Keys of unknown nodes form one group. Those of suspects are left out, for the caller to send one by one.
         """
         groups: dict[Address | None, list[str]] = {}
         for key in keys:
@@ -185,8 +187,14 @@ class ClusterConnection:
         """
         Call `ask` with a connection to the node that has `key`, and return its result.
 
-        `ask` sends one command and reads its reply. It is called again after each redirect. With `may_share`,
-        the connection takes part in the running batch, unless its node is a suspect or the slot is migrating.
+        `ask` sends a command and reads its reply. If it raises a redirect, it is called again for the node named there.
+        MOVED also changes the slot's recorded node. ASK holds for one command only, which ASKING must precede.
+
+        Any other error is raised. A failed connection or CLUSTERDOWN first makes the node a suspect, so that the
+        caller's next try asks another node, which knows of a failover.
+
+        With `may_share`, the connection takes part in the running batch, unless its node is a suspect or the slot is
+        migrating.
         """
         slot = slot_of(key)
         nodes = self._nodes

@@ -1,10 +1,13 @@
 """
 Reads the queues or records of many locks from Redis, in one round trip to each node.
 
-A *record* is a versioned value that a job or election stores under a lock, as a field of that lock's hash. A
-*reservation* is held by names instead of processes; its records are stored under its *queue lock*, in a hash
-of another kind. A key's *kind* is the word between ``zkcoord:`` and the lock's path, such as ``records:``.
-The lock's own key has none.
+A *record* is a versioned value that a job or election stores under a lock, as a field of that lock's hash of records.
+The field's name is the record's path. A *reservation* is held by names instead of processes. Its records are in the
+hash of *places* of its *queue lock*, the lock in which its waiters queue.
+
+A key's *kind* is the word between ``zkcoord:`` and the lock's path, such as ``records:``. A lock's *usual keys*, from
+`key_names`, are five: its own key, which has no kind and exists while it is held; its last fencing token; the waiter
+for which it is set aside; its queue; and its waiters' entries.
 
 Each script here takes the keys of any number of locks, and replies with a list that has an item for each lock.
 """
@@ -83,7 +86,6 @@ def read_records(connection: Any, paths_by_lock: Mapping[str, Sequence[str]]) ->
     """Return the raw values of records by path, without missing ones."""
 
     def request(name: str, keys: list[str]) -> _Request:
-        # The first of a lock's usual keys is its own key.
         return [_key_of_kind(keys[0], "records")], [len(paths_by_lock[name]), *paths_by_lock[name]]
 
     replies = _run_for_each(connection, _READ_RECORDS, [*paths_by_lock], request)
@@ -101,8 +103,9 @@ def read_reservations(
     """
     Return the raw records of reservations by path, the server's time in ms, and whether any key of `others` exists.
 
-    `queue_locks` has the paths of the reservations' queue locks. `others` has kinds of key by the path of a lock;
-    such a key would show that a path has another use.
+    `queue_locks` has the paths of the reservations' queue locks. `others` lets a caller that is about to reserve a path
+    check, in the same round trip, that no lock, job or election uses it. It maps the path of a lock to the kinds of key
+    that would show such a use.
     """
 
     def request(name: str, keys: list[str]) -> _Request:
@@ -126,7 +129,6 @@ def read_queues(connection: Any, names: Sequence[str]) -> dict[str, LockListing]
     """Return the holder and waiters of each lock, by its path."""
 
     def request(name: str, keys: list[str]) -> _Request:
-        # The third key names the waiter for which the lock is set aside, which a listing does not need.
         lock, last_token, _, queue_key, waiters = keys
         return [lock, last_token, queue_key, waiters, _key_of_kind(lock, "members")], []
 

@@ -5,11 +5,14 @@ Django has no hook before a commit or after a rollback, and drops the ``on_commi
 rolled back. So `CommitHook` wraps the public methods by which ``atomic`` ends a transaction. It does so on that one
 connection, and only until that end.
 
-Three things wait for the end: the *grants* (acquired locks) that were given to `hold_until_commit`; ordinary locks that
-the transaction *keeps*, since it has written under them; and the releases of *places*, each of which is one name's hold
-on a reservation. A *reservation* is a lock that names hold instead of processes.
+Three things wait for the end, so that the next holder sees the transaction's writes: the *grants* (acquired locks) that
+were given to `hold_until_commit`; the other, *ordinary* locks that the transaction *keeps* beyond their release, since
+it has written under them; and the releases of *places*, each of which is one name's hold on a reservation. A
+*reservation* is a lock that names hold instead of processes.
 
 To *fence* a grant makes the transaction lock the row of its `SqlLock`, so that the lock is not lost during the commit.
+
+Django's ``TestCase`` wraps each test in blocks that never commit. All other blocks are those *of the program*.
 """
 
 import os
@@ -89,7 +92,9 @@ def atomic_blocks_around_work() -> list[Any]:
     """
     Return the caller's connections that are inside a block whose rollback would undo a job or work item.
 
-    In a ``TestCase``, the blocks around an eager task of Celery do not count.
+    These are pieces of the program's work that zkcoord records as done, and a rollback would not undo that record. In a
+    ``TestCase``, the blocks around an eager task of Celery do not count: in production, a worker would run that task
+    outside them.
     """
     return [
         connection
@@ -232,7 +237,12 @@ class CommitHook:
             self._end()
 
     def _end(self) -> None:
-        """Restore the connection's methods, and release the grants and places. Safe to call twice."""
+        """
+        Restore the connection's methods, and release the locks, grants and places. Safe to call twice.
+
+        The releases wait for the store. If Ctrl-C or an error interrupts them, the remaining locks and grants are left
+        to the background thread, so that none stays held.
+        """
         attributes = vars(self._connection)
         while self._originals:
             name, original = self._originals.popitem()
@@ -246,7 +256,7 @@ class CommitHook:
             while self._grants:
                 self._grants.pop().release()
         finally:
-            if self.lock_keeper is not None:  # Ctrl-C may have interrupted a release
+            if self.lock_keeper is not None:
                 self.lock_keeper.end_without_waiting()
             for grant in self._grants:
                 grant._release_without_waiting()

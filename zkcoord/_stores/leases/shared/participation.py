@@ -2,18 +2,20 @@
 `Participation`: one member of a semaphore or read/write lock on Redis or SQL, from joining the queue to leaving it.
 
 A *member* is one holder or waiter. The store keeps all members of a path in one text, the *participant list*, oldest
-first. A member's *entry* there has its id (called ``owner``), its demand ("r", "w" or a number of permits), its state
-(`JOINED`, `HOLDS` or broken by an operator), a serial number, a fencing token and an expiry. A holder's entry lasts for
-a *lease*, and a waiter's only for a few seconds; both must be written again before they expire.
+first. A member's *entry* there has its id (called ``owner``), its demand ("r", "w" or a number of permits), its state,
+a serial number, a fencing token and an expiry. The state is `JOINED` for a new entry, which may hold or wait; `HOLDS`
+once it is known to hold; or *broken* after an operator has ended its hold. A holder's entry lasts for a *lease*, and a
+waiter's only for a few seconds, so that a dead waiter does not block others for long. Both must be written again before
+they expire.
 
-The store only appends and replaces entries, and replies with the whole list. The client reads from that list
-whether it holds the lock. The *paired* member is the same caller's member on the other side of a read/write
-lock, during an upgrade or downgrade.
+The store only appends and replaces entries, and replies with the whole list. The client reads from that list whether it
+holds the lock. The *paired* member is the same caller's member on the other side of a read/write lock, during an
+upgrade or downgrade.
 
 A member's `Rule` says what it wants: `weight` is its number of permits, or 0 in a read/write lock, and `limit` is the
-semaphore's total according to the caller, or None. In a written entry, the store replaces `TOKEN_PLACEHOLDER` by a
-new fencing token, and `EXPIRY_PLACEHOLDER` by the end of the request's time span. The first argument of a `BusyReply`
-is the number of seconds until another attempt may succeed.
+semaphore's total according to the caller, or None. In a written entry, the store replaces `TOKEN_PLACEHOLDER` by a new
+fencing token, and `EXPIRY_PLACEHOLDER` by the end of the request's time span. The first argument of a `BusyReply` is
+the number of seconds until another attempt may succeed.
 """
 
 from collections.abc import Callable, Sequence
@@ -125,8 +127,10 @@ class Participation:
         """
         Join the queue or stay in it. Return the fencing token if this member now holds the lock, else the reason.
 
-        `data` is the member's description. Without `waits`, the acquire is non-blocking. With it, the store
-        keeps the waiter's entry for ``waiter_entry.ttl_s``. `is_wanted` returns False once this call is superseded.
+        This does not wait for the lock: a waiting caller calls it again at intervals, and after each notification.
+
+        `data` is the member's description. Without `waits`, the acquire is non-blocking. With it, the store keeps the
+        waiter's entry for ``waiter_entry.ttl_s``. `is_wanted` returns False once this call is superseded.
         """
         self._data = data
         try:
@@ -149,8 +153,26 @@ class Participation:
         """
         Send requests until the list shows this member as a holder or as a waiter. Return its token, or why it has none.
 
-        `waiter_ttl_s` is how long a waiter's entry lasts. It is 0 for a non-blocking acquire, which joins only a list
-        in which it would be granted. So if that fails, it writes nothing, and keeps nobody else out.
+        `waiter_ttl_s` is how long a waiter's entry lasts. It is 0 for a non-blocking acquire, which asks to join only a
+        list in which it would be granted, so that a failure keeps nobody else out.
+
+        The first request is a guess from the list last seen. A member without an entry joins, with a whole lease in
+        case it is granted at once. One that a release has notified, with its entry's token, writes `HOLDS`, which only
+        saves a read. A waiter refreshes its entry if that is due. Any other member reads.
+
+        Each reply is then examined, and either decides or leads to one more request:
+
+        1. Waiting would not help: the path has another kind of lock, a limit that is missing or does not suit the rule,
+           or has lost the paired member. Leave.
+        2. There is no entry, since it has expired or the join was refused. Join again, unless the acquire is
+           non-blocking and would not be granted.
+        3. An operator has broken the member before it knew of its grant. Remove the entry, in order to join anew.
+        4. The member may hold the lock. Return its token if a write of this call has given it a whole lease, since the
+           caller counts the lease from this call. Otherwise write `HOLDS`.
+        5. A non-blocking acquire has joined but may not hold: the limit has shrunk since, or the join had no condition.
+           Leave.
+        6. The member has to wait. Return that, once its entry expires in about `waiter_ttl_s`. An entry with less time
+           is overdue for a refresh, and one with more still has a whole lease, so these are written first.
         """
         is_non_blocking = not waiter_ttl_s
         notified_token, self.notified_token = self.notified_token, 0
@@ -163,9 +185,7 @@ class Participation:
             participants, lease_serial = self._join(
                 connection, lease_s, None, is_non_blocking=is_non_blocking
             )
-        # A release that notifies this member sends the token of its entry.
         elif notified_token == own_entry.token and not own_entry.is_broken:
-            # A notification only saves a read. The rules are still checked below.
             participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
         elif (
             waiter_ttl_s and own_entry.state == JOINED and clock.now() >= self._written_at + WAITER_REFRESH_S
@@ -182,8 +202,6 @@ class Participation:
             if self._rule.weight and self._rule.limit is None:
                 participants = self._stored.restore_limit(connection, participants)
             own_entry = participants.find(self._owner)
-            # There is an error if the path has another kind of lock, or a limit that is missing or does not suit the
-            # rule.
             error = participants.refusal_error(self._rule)
             if error or (self.paired_owner and not _is_held(participants.find(self.paired_owner))):
                 self._leave(connection, is_wanted)
@@ -194,21 +212,20 @@ class Participation:
                 and not participants.would_grant(self._demand, ignored_owner=self.paired_owner)
             ):
                 return self._queued_reply(connection, participants, None, waits=False)
-            if own_entry is None:  # the member has expired, or the list has changed since the join
+            if own_entry is None:
                 participants, lease_serial = self._join(
                     connection, lease_s, participants, is_non_blocking=is_non_blocking
                 )
-            elif own_entry.is_broken:  # an operator has ended the member before it knew of its grant
+            elif own_entry.is_broken:
                 participants = self._stored.remove(connection, participants, [own_entry])
             elif participants.may_hold(own_entry, ignored_owner=self.paired_owner):
-                # Equal serials show that this call's write has given the entry a whole lease. A writer gets its token
-                # only now, by a write with the state `HOLDS`. A token from its join, while the path was free, may be
-                # older than that of a writer that has come and gone meanwhile.
+                # A writer gets its token only now, by a write with the state `HOLDS`. A token from its join, while the
+                # path was free, may be older than that of a writer that has come and gone meanwhile.
                 if own_entry.serial == lease_serial and (own_entry.state == HOLDS or self._demand != "w"):
                     self._token = int(own_entry.token)
                     return self._token
                 participants, lease_serial = self._write(connection, own_entry, HOLDS, lease_s)
-            elif is_non_blocking:  # the limit has shrunk since the join, or the join had no condition
+            elif is_non_blocking:
                 reply = self._queued_reply(connection, participants, own_entry, waits=False)
                 self._leave(connection, is_wanted)
                 return reply
@@ -218,11 +235,8 @@ class Participation:
                 < participants.remaining_s(own_entry)
                 < waiter_ttl_s + WAITER_REFRESH_S
             ):
-                # The waiter's entry expires about when it should, so it needs no write. With less time left, it is
-                # overdue for a refresh. With more, it still has the whole lease of its join.
                 return self._queued_reply(connection, participants, own_entry, waits=True)
             else:
-                # A waiter's entry must expire soon, so that a dead waiter does not block others for a whole lease.
                 participants, _ = self._write(connection, own_entry, JOINED, waiter_ttl_s)
         # The replies have decided nothing, so the caller tries again.
         return BusyReply(WAITER_REFRESH_S)
@@ -373,8 +387,9 @@ class Participation:
         """
         Return how many more members the list that was last seen could grant at once.
 
-        For a semaphore, that is the number of free permits. For a read/write lock, it is `max_count` if there were
-        only readers, and otherwise 0.
+        After a grant, that many of the acquires that queue inside this process may go on to the store. For a semaphore,
+        it is the number of free permits. For a read/write lock, it is `max_count` if there were only readers, and
+        otherwise 0.
         """
         participants = self._seen
         if participants is None:
