@@ -4,10 +4,17 @@
 These stores keep each lock for a limited time, its *lease*, which the holder renews. They have no tree: a path is only
 a name, and the locks under a *root* are found by their prefix.
 
-A *member* is one holder or waiter of a lock. A *record* is data that a recipe stores, and belongs to a lock: the
-records of the job at ``PATH`` belong to ``PATH/lock``. A *reservation* is a lock whose *places* are records that are
-held by names instead of processes. Its callers wait in the queue of an ordinary lock, its *queue lock*.
-Before that, a caller that must wait takes a *name lock*, so that only one call of each name is in that queue.
+A *member* is one holder or waiter of a lock. A semaphore's *limit* is its number of permits, which is stored even while
+it has no members. A *record* is data that a recipe stores, and belongs to a lock: the records of the job at ``PATH``
+belong to ``PATH/lock``. So do those of a *partitioner*, which shares out parts of some work among processes. A
+*reservation* is a lock whose *places* are records that are held by names instead of processes. Its callers wait in the
+queue of an ordinary lock, its *queue lock*. Before that, a caller that must wait takes a *name lock*, so that only one
+call of each name is in that queue.
+
+A command *lists* the locks under a root in one of two ways. `locks` and `queues` yield them as they are read. `refresh`
+keeps them for `rows` and `wait_graph`, and commands such as ``top`` repeat it. A search by prefix may scan all of the
+user's own data, so later calls reuse what earlier ones have found: `read_reservations` that of a listing, and
+`partitioner_paths` that of `job_paths`.
 
 The base class has `deadline`, by which all requests together must be done. `reset_deadline` sets it to ``--timeout``
 from now.
@@ -88,7 +95,7 @@ class LeaseAdmin(BaseAdmin):
         return self.server.request_count
 
     def ping(self, path: str) -> float:
-        """Send one small request, and return the seconds that its reply took."""
+        """Send one small request, and return the seconds that its reply took. These stores have no use for `path`."""
         began = clock.now()
         read_queue(self.server, "/", self._settings.timeout / 3)
         return clock.now() - began
@@ -107,14 +114,15 @@ class LeaseAdmin(BaseAdmin):
 
     def suggest_path(self, path: str) -> None:
         """
-        If worker ids are held at `path`, say on stderr that their locks are below it.
+        For a `path` without members: if a pool of worker ids is in use there, say on stderr that its locks are below
+        it.
 
-        Other locks below a path are not suggested, since finding them would take a search of the whole store.
+        Such a pool gives each process a number, and has a semaphore at a known path, so one read finds it. Other locks
+        below a path are not suggested, since finding them would take a search of the whole store.
         """
         if self._settings.is_json:
             return
         with suppress(ConfigError, ConnectionLostError):  # the result is right without this hint
-            # Worker ids have a semaphore below their path, whose members show that ids are held.
             if self.members(worker_semaphore_path(path)):
                 click.echo(
                     f"each worker id is a lock such as {path_text(path)}/0; {next_command_hint(path)}",
@@ -123,10 +131,11 @@ class LeaseAdmin(BaseAdmin):
 
     def find_open_transaction(self, path: str) -> tuple[Member, int | None] | None:
         """
-        Check whether a database transaction still keeps a lock that has no holder.
+        Check whether a database transaction still keeps a lock that has no holder, to explain why nobody gets it.
 
-        If so, return the last holder, and the pid of PostgreSQL's backend if that is known. Return None if not, or if
-        the check fails.
+        A holder's transaction can lock the lock's row, and then blocks others even after the lease has ended. If so,
+        return that last holder, and the pid of PostgreSQL's backend if that is known. Return None if not, or if the
+        check fails.
         """
         find = partial(self.server.driver.find_open_transaction, name=path)
         with suppress(ConfigError, ConnectionLostError):  # the rest of the result is right without this check
@@ -152,7 +161,11 @@ class LeaseAdmin(BaseAdmin):
             yield LockView(row.path, row.dialect, row.members, row.waiters, row.limit)
 
     def departed_members(self, members: set[Member]) -> set[Member]:
-        """Return the subset of `members` that are no longer in their queues with the same token."""
+        """
+        Return the subset of `members` that are no longer in their queues with the same token.
+
+        Queues are read at different times, so a cycle of waits is only a deadlock if none of its members has left.
+        """
         rows = self._read({member.path for member in members})
         present = {(row.path, member.name, member.token) for row in rows for member in row.members}
         return {member for member in members if (member.path, member.name, member.token) not in present}
@@ -213,7 +226,8 @@ class LeaseAdmin(BaseAdmin):
         """
         Return the records of the reservations under `root`, with the earliest server time at which a batch was read.
 
-        After a listing of locks, a lack of permission is no error: it is added to `unreadable_znodes`.
+        If this only adds to a listing of locks, a lack of permission must not spoil that listing. It is then no error,
+        but goes into `unreadable_znodes`, the base class's set of what the user may not read.
         """
         backend = self.server.record_backend
         # After a listing of locks, its finder may already have found the reservations. Both functions return the paths
@@ -257,7 +271,11 @@ class LeaseAdmin(BaseAdmin):
             yield from zip(paths, self._request(partial(remove, paths=paths)), strict=True)
 
     def refresh(self, root: str, until: float = math.inf, *, is_repeated: bool = True) -> Iterator[object]:
-        """Read all locks under `root` for `rows` and `wait_graph`. There are no partial results to yield."""
+        """
+        Read all locks under `root` for `rows` and `wait_graph`.
+
+        The iterator and `until` are for ZooKeeper, which shows partial results. Here, all is read before this returns.
+        """
         self._rows = tuple(self._read_all(root, is_repeated))
         return iter(())
 
@@ -293,7 +311,13 @@ class LeaseAdmin(BaseAdmin):
         return run_with_retries(self.server, operation, self.deadline.remaining(), each_s=math.inf)
 
     def _read_all(self, root: str, is_repeated: bool = False) -> Iterator[LockRow]:
-        """Yield the held locks under `root`. If the listing `is_repeated`, later calls reuse its `LockFinder`."""
+        """
+        Yield the held locks under `root`, except name locks, which are internal.
+
+        A `LockFinder` finds their paths. One that is made for a listing that `is_repeated` keeps the cost of further
+        listings independent of the user's own data, so it is reused from then on. Otherwise each listing gets a new
+        one.
+        """
         if self._finder is None or not self._is_repeated:
             store = self.server.current_renewer().store
             self._is_repeated = is_repeated

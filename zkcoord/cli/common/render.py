@@ -92,7 +92,8 @@ def show(
             terminal, else plain.
         is_missing: called for an empty view: does its path not exist? That is no error, since the directory of a free
             lock may be deleted.
-        begin: called before anything is printed, perhaps more than once.
+        begin: called before anything is printed, perhaps more than once. It lets a command cancel its message that
+            it is still waiting for the store.
 
     The default of the last two, `bool`, serves as a function that only returns False.
     """
@@ -227,7 +228,11 @@ class TableLayout:
         """
         Choose the columns that fit with these rows. If the rows `are_all` of the table, drop the empty columns.
 
-        The needed columns come first. Each other column is then added, by priority, if the table still fits.
+        1. If the columns above DETAIL do not fit within `_ROOMY`, use the rows' `short_cells` from now on.
+        2. Take the NEEDED columns. If not even these fit, drop them from the right, and processes last.
+        3. Add each other column, by priority, if the table still fits. A DETAIL column must fit within `_ROOMY`, so
+           that it causes no deep cuts; a higher one within `_TIGHT`. A column that is empty so far may be filled by
+           later rows. It comes last, on the terms of a DETAIL column.
         """
         offered = [column for column in self._columns if column.priority > ColumnPriority.WIDE]
         cells = self._cells(offered, rows)
@@ -251,12 +256,10 @@ class TableLayout:
             cells = self._cells(offered, rows)
             sizes = {with_state: self._measure(cells, with_state) for with_state in (False, True)}
         chosen = [column for column in offered if column.priority is ColumnPriority.NEEDED]
-        # If not even the needed columns fit, drop them from the right, and processes last.
         while len(chosen) > 1 and not fits(chosen, _NARROWEST):
             # `min` returns the first column from the right that is no process; else the rightmost one.
             chosen.remove(min(reversed(chosen), key=lambda column: column.kind is ColumnKind.PROCESS))
         others = (column for column in offered if column.priority < ColumnPriority.NEEDED)
-        # Empty columns come last, and are added only on the terms of a DETAIL column.
         for column in sorted(others, key=lambda column: (column in empty, -column.priority)):
             is_detail = column.priority is ColumnPriority.DETAIL or column in empty
             if fits([*chosen, column], _ROOMY if is_detail else _TIGHT):
@@ -354,7 +357,13 @@ def _width_within(column: Column, size: _ColumnWidths, limits: _WidthLimits) -> 
 
 
 def _fit(sizes: dict[Column, _ColumnWidths], width: int) -> dict[Column, int]:
-    """Return the width of each column: that of its longest cell, or less, so that the table fits into `width`."""
+    """
+    Return the width of each column: that of its longest cell, or less, so that the table fits into `width`.
+
+    What is least missed goes first. The hosts lose their domains, unless cutting texts and paths to `_ROOMY` is enough.
+    Then each of `_SHRINK_LIMITS` is applied, only as far as necessary. The columns were chosen for the first chunk, so
+    later rows can still be too wide. Then cells are cut down to one character, and processes last.
+    """
     keeps_domains = (
         _table_width([_width_within(column, size, _ROOMY) for column, size in sizes.items()]) <= width
     )
@@ -366,7 +375,6 @@ def _fit(sizes: dict[Column, _ColumnWidths], width: int) -> dict[Column, int]:
         _shrink(
             widths, {column: _width_within(column, size, limits) for column, size in sizes.items()}, width
         )
-    # Rows after the first chunk can still be too wide. Then cut down to one character, and processes last.
     for kinds in ((ColumnKind.TEXT, ColumnKind.PATH), (ColumnKind.PROCESS,)):
         _shrink(widths, {column: 1 for column in sizes if column.kind in kinds}, width)
     return widths

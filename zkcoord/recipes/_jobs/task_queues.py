@@ -41,36 +41,43 @@ _UNKNOWN_OUTCOME_HINT = (
 
 def outcome_for_task_queue(outcome: AttemptOutcome) -> AttemptOutcome:
     """
-    Return the outcome to record if the function has raised or returned a signal for its queue; else the same outcome.
+    Return the outcome to record for an attempt. `outcome` has what the job's function has raised or returned.
+
+    The first case that fits applies:
+
+    1. It is no signal, or a signal of Celery that is another task's: the outcome stays as it is.
+    2. Celery's `Task.replace` has raised `Ignore`, after it has sent the task that does the work: the slot is done,
+       which is exit code 0. That is not so if it has replaced only a task that the function has called directly.
+    3. It is one of `_NO_RESULT_SIGNALS`: the work may be done, so the failure `is_final`, and no host retries the slot.
+       The exception is taskiq's `requeue`, which raises `NoResultError` to ask for a retry.
+    4. Any other signal is one failed attempt. `is_for_task_queue` makes the call hand the error or value to the queue
+       at once, and not retry by itself.
+
+    Only the traceback shows whether `Task.replace` or `requeue` has raised the error.
     """
     error = outcome.error
     queue_signal = outcome.value if error is None else error
-    names = {
+    signal_names = {
         _qualified_name(getattr(kind, "__module__", ""), kind.__name__) for kind in type(queue_signal).__mro__
     }
-    names &= _RETURNED_SIGNALS if error is None else _FAILURE_SIGNALS | _NO_RESULT_SIGNALS
-    is_celerys = any(name.startswith(("billiard.", "celery.")) for name in names)
-    if not names or (is_celerys and not _reaches_celery(queue_signal, names)):
+    signal_names &= _RETURNED_SIGNALS if error is None else _FAILURE_SIGNALS | _NO_RESULT_SIGNALS
+    is_celerys = any(name.startswith(("billiard.", "celery.")) for name in signal_names)
+    if not signal_names or (is_celerys and not _reaches_celery(queue_signal, signal_names)):
         return outcome
-    if error is not None and names & _NO_RESULT_SIGNALS:
+    if error is not None and signal_names & _NO_RESULT_SIGNALS:
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         frames_by_function = {
             _qualified_name(frame.f_globals.get("__name__"), frame.f_code.co_qualname): frame
             for frame in frames
         }
-        # Celery's `Task.replace` raises `Ignore` after it has sent the task that does the work, so the slot is done
-        # (exit code 0). That is not so if it has replaced only a task that the function has called directly.
-        if (call := frames_by_function.get("celery.Task.replace")) and not call.f_locals[
+        if (replace_frame := frames_by_function.get("celery.Task.replace")) and not replace_frame.f_locals[
             "self"
         ].request.called_directly:
             return AttemptOutcome(0, error=error, saw_no_loss=outcome.saw_no_loss)
-        # taskiq's `requeue` asks for a retry by raising `NoResultError`, so it is one failed attempt, as below.
-        # Otherwise the failure `is_final`: no host may retry the slot.
         if "taskiq.Context.requeue" not in frames_by_function:
             return replace(
                 outcome, error_text=f"{type(error).__name__}: {_UNKNOWN_OUTCOME_HINT}", is_final=True
             )
-    # With `is_for_task_queue`, the call does not retry, and hands the error or value to the queue at once.
     return replace(
         outcome,
         exit_code=1,
@@ -88,13 +95,15 @@ def _reaches_celery(queue_signal: object, names: set[str]) -> bool:
     """
     Return whether a signal of Celery is meant for the Celery task that is running now. `names` are its known classes.
 
-    Celery's classes can also come from another task, which the function has called or has waited for.
+    It can also come from another task, which the function has called or has waited for, and is then an ordinary error.
+    Without a running task, no signal reaches Celery. With one, only a `Retry` can show that it is another task's:
+
+    - It has no `sig`, the signature of the call to repeat, if its task was called as a function.
+    - It is *eager* if its task was run in the calling process by `apply`, not by a worker. Only that `apply` carries
+      out such a retry, so it can be the running task's only if that is eager, too.
     """
     task = getattr(sys.modules.get("celery"), "current_task", None)
-    # Without a running task, no signal reaches Celery. With one, only a `Retry` can show that it is another task's.
     if not task or "celery.Retry" not in names:
         return bool(task)
-    # The `Retry` of a task that is called as a function has no `sig`, the signature of the call to repeat. An eager
-    # `Retry` is only carried out by the `apply` around an eager task, so the running task must be eager, too.
-    is_sent = task.request.is_eager or not getattr(queue_signal, "is_eager", False)
-    return is_sent and getattr(queue_signal, "sig", None) is not None
+    can_be_carried_out = task.request.is_eager or not getattr(queue_signal, "is_eager", False)
+    return can_be_carried_out and getattr(queue_signal, "sig", None) is not None
