@@ -52,12 +52,15 @@ def forward_to_main_greenlet(error: BaseException | None) -> bool:
     """
     If the caller is one of zkcoord's own greenlets, throw a signal handler's exception into the main greenlet.
 
-    This is the part of `reraise_if_from_handler` for zkcoord's own threads: it never raises `error`. In a
-    forked child, it suspends a greenlet of the parent for good.
+    This is the part of `reraise_if_from_handler` for zkcoord's own threads: it never raises `error`. It also searches
+    the chain of contexts, since a library may have raised its own error in place of the handler's.
+
+    Under gevent, a forked child inherits its parent's greenlets, which must not continue the parent's work. So if the
+    caller is such a greenlet, it is suspended here for good.
 
     Returns:
-        Whether the main greenlet gets, or has got, `error` or an exception in its chain of contexts. Always
-        False without gevent.
+        Whether the main greenlet gets, or has got, `error` or an exception in its chain of contexts. The caller then
+        need not report it. Always False without gevent.
     """
     greenlets.stop_if_inherited()
     while error is not None and greenlets.is_own_greenlet():
@@ -93,7 +96,8 @@ def is_from_handler(error: BaseException) -> bool:
     """
     Return whether `error` was raised in a signal handler, as its traceback shows.
 
-    The handler must still be installed. Only a `SystemExit` is also recognized by the arguments of a handler's call.
+    That is so if a frame runs the code of an installed handler. This misses a handler that has been replaced meanwhile.
+    So for a `SystemExit`, a frame also counts if its arguments look like those of a handler.
     """
     handler_codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
@@ -117,14 +121,19 @@ def is_interruption(error: BaseException) -> bool:
 
 def must_not_wait(*, is_awaited: bool = False) -> bool:
     """
-    Return whether the caller is gevent's hub, or a signal handler that has interrupted one of zkcoord's greenlets.
+    Return whether a method such as ``stop`` must skip its wait for running work. Always False without gevent.
 
-    A wait for running work might never end there: the work needs the hub, which is gevent's event loop, and may need
-    the interrupted greenlet. A handler that has interrupted the user's code does wait, since it may exit next.
+    Under gevent, such a wait might never end, depending on the caller:
+
+    * The main greenlet may always wait.
+    * The hub must not: it is gevent's event loop, without which the work cannot continue.
+    * A signal handler that has interrupted zkcoord's code in an own greenlet must not: the work may need that greenlet.
+    * A signal handler in any other greenlet has interrupted the user's code. It does wait, since it may exit next,
+      which would cut off the work. But with `is_awaited` it does not.
+    * A caller outside a signal handler may wait.
 
     Args:
-        is_awaited: True if the program waits for the work even after an exit. A handler then waits only in
-            the main greenlet.
+        is_awaited: True if the program waits for the work even after an exit, as a running ``run`` does.
     """
     if not green.threads_are_greenlets():
         return False

@@ -113,10 +113,13 @@ class ConnectFunction:
 
     def connect(self, key: object) -> tuple[Any, Any]:
         """
-        Connect, and return the function that was used and its new connection.
+        Connect, and return the function that was used and its new connection. The caller passes both on to `check`.
 
-        If this client's function has changed, an unchanged function with the original fingerprints is tried
-        first. `key` identifies the client's settings, so that `connect_from_function` checks them only once.
+        If this client's function has changed, it may lead to another database. So another lock's function that still
+        has the original fingerprints is tried first, if there is one. If that fails, it may have missed a new password,
+        so the changed function is used after all, unless a loop variable is among its changes.
+
+        `key` identifies the client's settings, so that `connect_from_function` checks them only once.
         """
         own_function = self._function
         if changed := _changed_indexes(self._fingerprints, _fingerprints_of(own_function)):
@@ -133,8 +136,6 @@ class ConnectFunction:
                     return unchanged_function, connect_from_function(unchanged_function, key)
                 except Exception as error:
                     signals.reraise_if_from_handler(error)
-                    # The unchanged function may have missed a new password, so try the changed one below. But do not if
-                    # a loop has made the change.
                     if changed & _loop_variables(own_function):
                         raise
         return own_function, connect_from_function(own_function, key)
@@ -143,8 +144,16 @@ class ConnectFunction:
         """
         Raise `ConfigError` if a new connection may have reached another database than this client's locks are in.
 
-        `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. A change that may be a
-        failover only logs a warning.
+        `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. The first case that fits applies:
+
+        1. Its database differs from the previous connection's, or the function has changed and its search path differs:
+           refused, since the locks would be in other tables.
+        2. The function is unchanged, or has reached the same location as before: accepted.
+        3. Otherwise a changed function has reached another server, or this is its first connection. It is refused if a
+           loop variable has changed, since the function then has the values of a later round of the loop.
+        4. A first connection is also refused if a changed value newly names its database. That is the only sign of
+           another database when there is no previous location.
+        5. All else may be a failover or a new password: accepted, with a warning.
         """
         previous = self._location
         location = _location_of(connection)
@@ -154,7 +163,6 @@ class ConnectFunction:
             location.database != previous.database or (changed and location.schemas != previous.schemas)
         ):
             raise ConfigError(_OTHER_DATABASE_TEXT.format(_source_position(function)))
-        # A changed function has reached another server, or this is its first connection.
         if changed and location != previous:
             if changed & _loop_variables(function):
                 raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
@@ -171,22 +179,25 @@ def _record_function(function: FunctionType, fingerprints: Marks) -> None:
     """
     Record that a lock has got this function, and learn the loop variables of the function's code.
 
-    Raises `ConfigError` if a loop variable has changed since a lock first got this function. A function can
-    come here again, since a job reads its client at each run, and so does a lock after a fork.
+    A loop that makes ``lambda: connect(dsn)`` in each round changes `dsn` for its earlier functions, too. So if the
+    same scope makes a function of the same code again, with other values, the dependencies that have changed in the
+    earlier function are taken for loop variables.
+
+    A function can also come here a second time, since a job reads its client at each run, and so does a lock after a
+    fork. Nothing is learned then, but this raises `ConfigError` if a loop variable has changed since the first time:
+    the new client would take the changed values for the original ones.
     """
     first_fingerprints = _first_fingerprints.setdefault(function, fingerprints)
     history = _histories.get(function.__code__) or _histories.setdefault(
         function.__code__, _FunctionHistory(ref(function))
     )
-    # A lock has got this very function before.
+    # `setdefault` has returned older fingerprints, so this function has been here before.
     if first_fingerprints is not fingerprints:
         if _changed_indexes(first_fingerprints, fingerprints) & history.loop_variables:
             raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))
         return
     earlier_function = history.newest()
     history.newest = ref(function)
-    # The same scope has made the function again, with other values. Those dependencies that have changed in the earlier
-    # function, too, are the loop variables.
     if (
         earlier_function is not None
         and _first_fingerprints[earlier_function] != fingerprints

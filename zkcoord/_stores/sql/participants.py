@@ -195,14 +195,22 @@ class SqlParticipantBackend:
         """
         Append a member to the list, or begin a list if the path is free. Return the path's state afterwards.
 
-        The snapshot's `is_changed` tells whether the member was added. It is not added if the list contains
-        it already. If the table is missing and `header` is not empty, this creates the table, and adds nobody.
+        The lock's row can be in three states, and each has its statement: ``append`` for a live list, ``make`` for a
+        missing row, and ``reuse`` for an expired or released row. They are tried in that order until one writes, which
+        needs no read beforehand. If the connection can send several statements in one message (`can_batch`), ``join``
+        does the first two, and stores the description, in one round trip.
+
+        The snapshot's `is_changed` tells whether the member was added; if not, the caller sees from the snapshot why.
+        It is not added if the list contains it already, so a request may arrive twice. If the table is missing and
+        `header` is not empty, this creates the table, and adds nobody.
 
         Args:
             entry: the member's id (`owner`), its entry in the list (`new`) and its description (`data`).
-            match: a text that an existing list must contain.
+            match: a text that an existing list must contain. It occurs only in lists of the caller's kind of lock and
+                number of permits.
             header: the header of a new list. If it is empty, no list is begun.
-            condition: a condition on the capacity that the present members use, which an existing list must meet.
+            condition: an existing list must have room. Each occurrence of a string from `costs` in the list has that
+                string's cost, and the sum must not exceed `max_cost`.
         """
         # The backend of exclusive locks uses this flag to tell whether waiters can listen for notifications.
         self._backend._is_postgres = _is_postgres(connection)
@@ -223,15 +231,14 @@ class SqlParticipantBackend:
         # `_parts` builds the condition on the capacity from these parameters and from ``most``.
         for index, (substring, cost) in enumerate(condition.costs.items()):
             values |= {f"part{index}": substring, f"longer{index}": f"{substring}.", f"cost{index}": cost}
-        # These are tried in order, until one has added the member. `can_batch` says whether the connection can send
-        # several statements in one message, which ``join`` needs.
         if self._backend.can_batch(connection):
             statements = ["join", "reuse"] if header else ["join"]
         else:
             statements = ["append", "make", "reuse"] if header else ["append"]
         for statement in statements:
+            # Only a non-blocking acquire has costs, and if it gets here, the path is usually in use. So read first,
+            # which then saves a statement: ``reuse`` would fail, and the read would have to follow anyway.
             if statement == "reuse" and condition.costs and (current := self.read(connection, name)).owner:
-                # The path is in use. That is the usual reply to a non-blocking acquire, and saves it a statement.
                 return current
             cursor = _run(connection, statement, name, values, len(condition.costs))
             if cursor is NO_TABLE and header:
@@ -257,9 +264,12 @@ class SqlParticipantBackend:
         """
         Replace each edit's `old` text by its `new` text in the list, and return the path's state afterwards.
 
-        An edit whose `old` text is missing is skipped. Edits with `data` also store their members'
-        descriptions, and edits without `new` delete those. If the list has changed, the waiters in
-        `notified`, which maps owners to their tokens, are notified.
+        This is how entries are renewed and removed. An edit whose `old` text is missing is skipped, since somebody has
+        changed or removed that entry meanwhile. Edits with `data` also store their members' descriptions, and edits
+        without `new` delete those: in the same message if the connection can batch, and else afterwards.
+
+        If the list has changed, the waiters in `notified` are notified. The caller expects that they hold the lock
+        after these edits, and gives the fencing token of each by its owner.
         """
         values: dict[str, Any] = {
             "span": span_us,
@@ -309,7 +319,13 @@ class SqlParticipantBackend:
         """
         Free the path if its list is exactly `text`, and delete the descriptions of `owners`, its members.
 
-        Return whether the path was freed. After False, the caller has to remove the members with `apply_edits`.
+        Return whether the path was freed. That fails if the list has changed, and can fail for the sake of tokens: a
+        new row takes the clock as its token, so ``close`` deletes no row whose token the clock has not passed yet.
+
+        * With `owners`, the last members are leaving, and this is only a shortcut. After False, the caller removes them
+          with `apply_edits`, and calls this again if the list is then unused.
+        * Without `owners`, the list is already empty. So this tries again after a tick of the clock, and finally frees
+          the row with ``vacate``, which keeps its token.
         """
         if len(owners) > _MAX_DESCRIPTIONS:
             return False  # too many descriptions for one statement
@@ -319,8 +335,6 @@ class SqlParticipantBackend:
             _run(connection, "close_and_untell" if is_combined else "close", name, values, len(owners))
         )
         if not is_closed and not owners:
-            # ``close`` also fails if the clock has not passed the row's token yet. So try again after a tick, and then
-            # free the row without deleting it.
             clock.sleep(_TICK_S)
             return any(
                 _has_changed(_run(connection, statement, name, values)) for statement in ("close", "vacate")
@@ -404,7 +418,8 @@ def _run(connection: Any, statement: str, name: str, values: dict[str, Any], siz
                 raise
             if clock.now() >= deadline:
                 raise BlockedError(blocked_reason_of(error, connection)) from error
-            # If a MySQL message got as far as returning the state, the repeat has only the descriptions left to write.
+            # A MySQL message can collide after its first statements have committed. If it had returned the state, the
+            # list has been changed, and :written tells the repeat that only the descriptions are left to write.
             values["written"] |= rows_before_error(error).rowcount
 
 
