@@ -154,9 +154,9 @@ _SQLITE = {
 
 #: The kind of each code in the tables above.
 _KIND_BY_CODE = {
-    code: verdict
+    code: kind
     for table in (_POSTGRES, _MYSQL, _PROXYSQL, _SQLITE)
-    for verdict, codes in table.items()
+    for kind, codes in table.items()
     for code in codes
 }
 
@@ -195,7 +195,8 @@ _CONFLICTS = (
     "1213",  # ER_LOCK_DEADLOCK
 )
 
-#: Drivers report any failed connect with these.
+#: Drivers report a failed connect with these two, whatever its cause, so the text must decide. Only the second shows
+#: that a server has replied.
 _CANNOT_CONNECT = "08001"  # sqlclient_unable_to_establish_sqlconnection
 _CONNECT_REJECTED = "08004"  # sqlserver_rejected_establishment_of_sqlconnection
 
@@ -293,11 +294,15 @@ def code_of(error: BaseException) -> str:
 
 def classify(error: Exception) -> ErrorKind:
     """
-    Return the kind of an error that a connect or a statement has raised.
+    Return the kind of an error that a connect or a statement has raised. The first step that applies decides:
 
-    A listed code decides first, and then the text. The exceptions are the codes that say too little: pgbouncer's, and
-    the two for a failed connect. An unrecognized error is `UNKNOWN` if a server has sent it, and an `OUTAGE` if no
-    server has replied.
+    1. A code in the tables above, unless it says too little: pgbouncer's, and the two for a failed connect.
+    2. A known text: of a lack of space or a read-only server, of a wrong setting, or of a server that is starting.
+    3. If no server has replied, it is an `OUTAGE`. A reply is shown by a message that libpq passes on, or by a code,
+       except those that a driver makes up without a server: 08001, and the numbers of MySQL's clients.
+    4. A server's error is an `OUTAGE` if its text describes a temporary state, and its code is vague: missing, or one
+       that poolers use for all their errors. Any other code says more than the text does.
+    5. What remains is `UNKNOWN`.
     """
     # SQLAlchemy's adapter for asyncpg raises errors of its own from the driver's.
     errors = [exception for exception in (error, error.__cause__) if exception is not None]
@@ -314,12 +319,9 @@ def classify(error: Exception) -> ErrorKind:
     if _STARTING_TEXT.search(text):
         return ErrorKind.STARTING
     server_message = _SERVER_MESSAGE.search(text)
-    # A code shows that a server has replied, unless it is one that a driver makes up itself.
     has_replied = server_message or (
         code and code != _CANNOT_CONNECT and not _MYSQL_CLIENT_CODE.fullmatch(code)
     )
-    # A code that is not listed says more than its text, unless it is one that poolers use for all their errors. So a
-    # server's error counts as an outage only if its code is vague, and its text describes a temporary state.
     is_vague = not code or code[:2] in _POOLER_CODES or code in _POOLER_CODES
     if has_replied and not (
         is_vague and _TEMPORARY_TEXT.search(server_message[1] if server_message else text)

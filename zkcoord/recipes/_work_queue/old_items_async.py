@@ -1,16 +1,21 @@
 """
-Converts a work queue of version 1, as release ce55082 writes it, to version 2. Version 1 has these znodes:
+Converts a work queue from the layout of earlier releases, version 1, to version 2. Version 1 has these znodes:
 
     PATH/items/q-NAME          an item, of any priority
     PATH/items/q-NAME/claim    ephemeral: a consumer works on it
-    PATH/dead/q-NAME           an item that failed too often
+    PATH/dead/q-NAME           a dead letter: an item that failed too often
 
-Version 2 has ``PATH/items/PRIORITY/NAME`` and ``PATH/dead/NAME``. The *record*, the data of PATH, has the version.
+Version 2 has ``PATH/items/PRIORITY/NAME`` and ``PATH/dead/NAME``. A NAME has the item's priority, the time at which
+it is due, its earlier attempts, its id and a sequence number. The *record*, the data of PATH, has the version.
 
-The record changes first, so that no further old client starts. It says ``converting`` until the items are moved, so
-that the next client continues after a crash. One transaction deletes an item and creates its successor: it fails if
-an old consumer has the item, or another client was faster. Old clients that run already do not read the record
-again, so consumers also move the items that those clients add or return later.
+1. A client that finds version 1 calls `begin_conversion_async`. The record changes first, so that no further old
+   client starts. It says ``converting``, so that the next client continues after a crash.
+2. Any client that finds that mark calls `finish_conversion_async`, which moves the items and removes the mark.
+3. Old clients that run already do not read the record again, and may add or return items later. So consumers also
+   call `move_old_async` for each listing of the items.
+
+One transaction deletes an item and creates its successor: it fails if an old consumer has the item, or another
+client was faster.
 """
 
 from collections.abc import Iterable
@@ -82,7 +87,7 @@ async def move_old_async(
                 path, directory, entries[start : start + _MAX_BATCH_ITEMS], client, deadline
             )
     except ConnectionLostError as error:
-        # The server refuses requests for now, as with a full disk. Any other such error counts as a timeout.
+        # A passing refusal, as with a full disk, keeps its own error. Any other means that the time is up.
         if error.is_passing_refusal:
             raise
         raise _unfinished_error(path) from error
@@ -95,7 +100,9 @@ async def _move_batch_async(
     """
     Convert one batch of old items. Return how many of them stay, since an old consumer has claimed them.
 
-    After a conflict or a lost reply, it reads the remaining items again. Items that are gone are skipped.
+    Each pass reads the remaining items. It drops those that are gone or claimed, and moves the others in order, in
+    as few transactions as their size allows. `unmoved_entries` and `moves` are parallel lists, from which each
+    successful transaction removes its part. After a conflict or a lost reply, the next pass reads what is left.
     """
     source = f"{path}/{directory}"
     claimed_count = 0
@@ -112,7 +119,8 @@ async def _move_batch_async(
                 claimed_count += 1
             elif node:
                 target = f"{source}/{entry.priority:04d}" if directory == "items" else source
-                # Each earlier claim has created and deleted a child, and so added 2 to `cversion`.
+                # Version 1 counts attempts by its claims: each has created and deleted a child, and so added 2 to
+                # `cversion`. The new znode begins at 0, so they go into its name.
                 name = item_prefix(
                     entry.priority, entry.due_ms, entry.earlier_attempts + node.stat.cversion // 2, entry.id
                 )

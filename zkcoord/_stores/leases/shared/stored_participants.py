@@ -1,14 +1,19 @@
 """
 `StoredParticipants`: reads and changes the holders and waiters of a semaphore or read/write lock on Redis or SQL.
 
-The store keeps them in one text, the *participant list*. Each holder or waiter is a *member*, with an entry in the list
-that expires unless it is written again. A member's ``owner`` is its id, and its description is stored apart from the
-list. An *edit* replaces a part of the text if that part is still there. A semaphore's *limit* is its number of permits;
-a *persistent* limit was set by `resize`, and stays in the store without members.
+The store keeps them in one text, the *participant list*, whose *header* names the kind of lock. Each holder or waiter
+is a *member*, with an entry in the list that expires unless it is written again. A member's ``owner`` is its id, and
+its description is stored apart from the list. An *edit* replaces a part of the text if that part is still there. A
+semaphore's *limit* is its number of permits; a *persistent* limit was set by `resize`, and stays in the store without
+members. A *snapshot* is the store's reply, with what is at the path after the request.
 
 A member's ``demand`` is "r" to read, "w" to write, or a number of permits, and its *rule* says whom it must wait for.
 Its ``state`` is `JOINED` for a new entry, which may hold or wait, `HOLDS` if it is known to hold, or `BROKEN` with a
 time after an operator has ended its hold. A member is *granted* if the members ahead of it let it hold the lock.
+
+An entry also has a *token*, a rising number: a holder's fencing token, or a waiter's sequence number. To *notify* a
+waiter is to wake it before its next poll, and send it the token of its entry. If that matches the entry that the waiter
+last saw, it saves a read, and writes itself as a holder at once. It still checks the list in the reply.
 
 Each method is made of requests to the store's `ParticipantBackend`, and is safe to repeat.
 """
@@ -98,9 +103,12 @@ class StoredParticipants:
         """
         Append ``entry.new`` to the list, and return the list afterwards. The entry expires in `span_us`.
 
-        The store appends only to a list of the kind and limit of `rule` that meets `condition`, and
-        does not have this member yet. If the path is free, it begins a list with `header`, unless
-        that is empty.
+        If the path is free, the store begins a list with `header`, unless that is empty. It appends to an existing list
+        only if that has the kind and limit of `rule`, does not have this member yet, and meets `condition`. A refusal
+        is no error: the returned list then lacks the entry.
+
+        `condition` is for a non-blocking acquire. It demands room for an immediate grant, so that a failed attempt
+        writes nothing and keeps nobody out. Every list meets the default.
         """
         snapshot = self.participant_backend.join(
             connection,
@@ -137,32 +145,38 @@ class StoredParticipants:
 
     def remove(self, connection: object, seen: Participants, gone: Sequence[Participant]) -> Participants:
         """
-        Remove members of the list `seen`, and notify the waiters that may then hold the lock. Return the new list.
+        Remove the members `gone` of the list `seen`, and notify the waiters that may then hold. Return the new list.
 
         A member is removed only if its entry is still as it was seen. So an expired member that has been renewed
         meanwhile stays, and a member that is removed cannot be renewed. Thus nobody is granted instead of a member that
-        believes that it holds the lock. The list is deleted with its last member, unless it has a persistent limit.
+        believes that it holds the lock.
+
+        1. If neither a member nor a persistent limit would remain, delete the whole list, in one request. That fails if
+           the list has changed; without any `gone`, there is then nothing to do but read it again.
+        2. Otherwise, delete the entries. The same request notifies other processes' waiters that are next by `seen`.
+        3. If the list has turned out unused after all, delete it.
+        4. The list may have differed from `seen`. So notify the waiters that step 2 has not foreseen, and those of this
+           process, which need no request.
         """
-        owners = [member.owner for member in gone]
+        gone_ids = [member.owner for member in gone]
         # An empty snapshot describes a free path.
         free_path = ParticipantsSnapshot(is_changed=True)
         leaves_list_unused = len(gone) == len(seen.members) and not seen.has_persistent_limit
         if leaves_list_unused and self.participant_backend.delete_if_unchanged(
-            connection, self.path, seen.snapshot.text, owners
+            connection, self.path, seen.snapshot.text, gone_ids
         ):
             return Participants(self.path, free_path)
         if not gone:
             return self.read(connection)
         # The members ahead of the removed ones gain nothing: they have been notified before, or never waited.
-        owners_ahead = {
-            *takewhile(lambda owner: owner not in owners, (member.owner for member in seen.members))
+        ids_ahead = {
+            *takewhile(lambda member_id: member_id not in gone_ids, (member.owner for member in seen.members))
         }
-        remaining = [member for member in seen.members if member.owner not in owners]
-        # The notifications that can be foreseen go with the edits. This process's waiters are woken afterwards.
+        remaining = [member for member in seen.members if member.owner not in gone_ids]
         notified = {
-            owner: token
-            for owner, token in _newly_granted(gone, remaining, seen.limit, owners_ahead)
-            if owner not in self._waiters.by_id
+            member_id: token
+            for member_id, token in _newly_granted(gone, remaining, seen.limit, ids_ahead)
+            if member_id not in self._waiters.by_id
         }
         # An edit without a new text deletes the entry.
         edits = [ParticipantEdit(member.owner, member.text) for member in gone]
@@ -173,10 +187,9 @@ class StoredParticipants:
             connection, self.path, updated.snapshot.text, ()
         ):
             return Participants(self.path, free_path._replace(is_changed=updated.snapshot.is_changed))
-        # The list may differ from `seen`. Notify the waiters that were not foreseen, and those of this process.
         if updated.members and updated.snapshot.is_changed:
             self._notify(
-                connection, _newly_granted(gone, updated.members, updated.limit, {*owners_ahead, *notified})
+                connection, _newly_granted(gone, updated.members, updated.limit, {*ids_ahead, *notified})
             )
         return updated
 
@@ -207,11 +220,13 @@ class StoredParticipants:
         Give a semaphore a persistent limit, and notify the waiters that fit into it.
 
         Return the error if the path has another kind of lock; else None.
+
+        Each pass makes one change: it creates the list on a free path, or replaces the limit of an existing one. The
+        change does nothing if another client was faster, so passes repeat until a reply shows the new limit.
         """
         # This rule has a weight of 1 and no limit, so it fits any semaphore.
         rule = semaphore_rule(1, None)
         new_limit_text = limit_text(limit, True)
-        # Each pass makes one change, which does nothing if another client was faster, until the list has the new limit.
         while True:
             participants = self.remove_expired(connection, participants)
             if error := participants.conflict_error(rule):
@@ -239,8 +254,12 @@ class StoredParticipants:
     def restore_limit(self, connection: object, participants: Participants) -> Participants:
         """
         If the path is free, but this process has seen a persistent limit there, store that again. Return the list.
+
+        The limit is gone if the store has lost its data, or after `PERSISTENT_LIMIT_TTL_US` without use. (Another
+        process's `remove_limit` looks the same.) A semaphore that names no limit of its own calls this whenever it
+        acquires or counts permits, since it would otherwise fail.
         """
-        # The snapshot's `owner` is empty only if the path is free.
+        # A snapshot's `owner` is no member's id. It says what kind of thing is at the path, and is empty if nothing is.
         if participants.snapshot.owner or not (limit := _limits.get(self._limit_key)):
             return participants
         participants = self._create_with_limit(connection, limit)
@@ -249,7 +268,12 @@ class StoredParticipants:
         return participants
 
     def remove_limit(self, connection: object) -> bool:
-        """Delete the limit of a semaphore without members. Return whether the path has no limit now."""
+        """
+        Delete the limit of a semaphore without members. Return whether the path has no limit now.
+
+        The delete does nothing if the list has changed, so the next read decides. This process then forgets the limit,
+        or `restore_limit` would bring it back.
+        """
         while True:
             participants = self.remove_expired(connection, self.read(connection))
             if participants.limit is None:
