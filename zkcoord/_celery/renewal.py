@@ -1,9 +1,10 @@
 """
 Renews the place of a unique Celery task while it runs, for ``unique_until="end"``.
 
-A *place* is the entry in the store that shows that a task is queued or running, and it expires after its *ttl*. The
-sender gives it a long ttl. A run shortens that, and keeps the place only while its process renews it. So the place of a
-killed worker expires soon.
+A *place* is the entry in the store that shows that a task is queued or running, so that no duplicate is sent. It is
+held under the task's id, and expires after its *ttl*. The sender gives it a long ttl. A *run*, which is one execution
+on a worker, shortens that, and keeps the place only while its process renews it. So the place of a killed worker
+expires soon. The *time limit* is the task's ``unique_ttl``. After it, the run goes on, but without a place.
 
 Each run has its own thread for that, so that no renewal waits for another. A renewal can be slow: the store may be
 distant, one of its nodes may be dead, and a busy gevent worker needs a round of its event loop for each reply. The
@@ -23,8 +24,8 @@ from zkcoord.recipes._reservation.records import ReservationRecords
 
 log = get_logger("celery")
 
-#: The ttl that marks a place as that of a running task. A run whose time limit is near writes a smaller one. This value
-#: is stored.
+#: The ttl that a run gives its place, or less if its time limit is near. It is stored with the place, where it marks
+#: that as a running task's. So other processes depend on this value.
 RUN_TTL_MS = 30_125
 
 #: Seconds for which such a place surely lasts after a renewal has begun.
@@ -34,12 +35,16 @@ _RENEWAL_INTERVAL_S = 10.0
 
 
 class PlaceRenewal:
-    """Renews `place` from `begin` until `end`, for `ttl_s` at most."""
+    """
+    Renews `place` for one run, whose time limit is `ttl_s`.
+
+    The worker calls `begin` just before the task. It calls `end` after the task, or earlier if the task sends its own
+    retry, which has the same id and takes the place over.
+    """
 
     def __init__(self, place: TaskPlace, ttl_s: float) -> None:
         self.place = place
         self._due_at = clock.now() + _RENEWAL_INTERVAL_S
-        # `ttl_s` is the task's ``unique_ttl``. It limits for how long the place is kept, and does not end the run.
         self._run_deadline = Deadline(ttl_s)
         # Until when the place surely lasts. None before the first renewal, while the place is still the sender's.
         self._valid_until: Deadline | None = None
@@ -49,8 +54,8 @@ class PlaceRenewal:
         """
         Start the renewing thread, and then shorten the sender's place to that of a run.
 
-        If no thread can start, this raises, and the run keeps the sender's long place. Celery logs the error, and runs
-        the task.
+        The thread comes first, so that no place is shortened that nobody renews. If no thread can start, this raises,
+        and the run keeps the sender's long place. Celery logs the error, and runs the task.
         """
         with suppress(ZkCoordError):  # the first renewal logs the error
             # Import the modules of the default store (None) before the new thread needs them.
@@ -74,19 +79,26 @@ class PlaceRenewal:
 
     def _renew(self, timeout_s: float) -> None:
         """
-        Renew the place once. Stop the renewals if the run has no place, or if its time limit `ttl_s` is nearly used up.
+        Renew the place once: for `RUN_TTL_MS`, or for what is left of the time limit if that is less.
 
-        If the place is missing, acquire it again only if it may have expired. Otherwise an operator has released it, or
-        a retry of the task has it now.
+        The first renewal accepts the place with any ttl, since the sender has written it. Later ones require
+        `RUN_TTL_MS`, since another ttl shows that somebody else has written it, such as the task's retry. If the place
+        is missing or has such a ttl, there are three cases:
+
+        - The run has ended meanwhile, and needs no place.
+        - The place may have expired: in the broker's queue before the first renewal, or because renewals were late. It
+          is acquired again, if it is free.
+        - It cannot have expired, so an operator has released it, or a retry has it now. It is left alone.
+
+        The renewals stop once the run has no place, or once the place lasts until the time limit.
         """
         place = self.place
         valid_until = Deadline(_MIN_LIFETIME_S)
-        # The new ttl is `RUN_TTL_MS`, or what is left of the time limit if that is less. It is 0 after that limit.
+        # `limit_s` is that new ttl, and is 0 after the time limit.
         if not (ttl_s := self._run_deadline.within(RUN_TTL_MS / 1000).limit_s):
             return self.end()
-        # After the first renewal, a place with another ttl was written by somebody else, such as the task's retry.
         expected_ttl_ms = RUN_TTL_MS if self._valid_until else None
-        # `renew` returns None if the task has no place, or if the place's last write had another ttl than expected.
+        # `renew` returns None if the place is missing, or has another ttl than expected.
         has_place = (
             ReservationRecords(None, place.path).renew(place.id, ttl_s, timeout_s, if_ttl_ms=expected_ttl_ms)
             is not None
@@ -96,7 +108,6 @@ class PlaceRenewal:
             if not has_place:
                 log.warning("unique.runs_without_place", path=place.path, task_id=place.id)
         self._valid_until = valid_until
-        # A shorter ttl already reaches to the time limit, so no further renewal is needed.
         if not has_place or ttl_s < RUN_TTL_MS / 1000:
             self.end()
 

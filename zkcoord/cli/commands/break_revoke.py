@@ -1,12 +1,14 @@
 """
 `zkcoord break` takes a lock away from its holder, and `zkcoord revoke` requests that the holder release it.
 
-A *member* is a holder or waiter in a lock's queue. The operator names a holder by its fencing token. On Redis and SQL,
-a holder has a *lease*: the time for which the store keeps its lock without a renewal. `zkcoord top` also uses
-`holder_state_lines`.
+A *member* is a holder or waiter in a lock's queue, and its *client* is the process's connection to the store. The
+operator names a holder by its fencing *token*, a number that is larger for each new holder. On Redis and SQL, a holder
+has a *lease*: the time for which the store keeps its lock without a renewal. Only ZooKeeper can pass on a request, and
+a holder *listens* if it has said that it reacts to one. `zkcoord top` also uses `holder_state_lines`.
 
 A *reservation* is held by stored names instead of processes. A holder's *note* is a text that it has published for
-operators. The *history* is a list on ZooKeeper of the locks that were broken, revoked or lost.
+operators. The *history* is a list on ZooKeeper of the locks that were broken, revoked or lost. `admin` is the command's
+access to the store.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -151,10 +153,16 @@ def revoke(
             )
 
         def act_on_holder(action: Callable[..., bool], holder: Member, all_targets: list[Member]) -> bool:
-            """Revoke or break one of `all_targets`; return False if that holder is already gone."""
-            # Without `is_last`, the history does not search for the next holder of a lock that others still share.
+            """
+            Revoke or break one of `all_targets`; return False if that holder is already gone.
+
+            The history records who has taken the lock over. For a lock that several holders share, it searches for that
+            successor only after the last target: until then the others still hold, and each search would list the whole
+            queue.
+            """
             return action(coordinator, holder, settings.timeout, reason, is_last=holder is all_targets[-1])
 
+        # First ask all holders, so that they share one ``--wait``. Then wait, and last break those that remain.
         requested_holders = [
             holder for holder in holders if act_on_holder(operators.request_release, holder, holders)
         ]
@@ -165,8 +173,9 @@ def revoke(
         ]
         has_timed_out = wait and not then_break and remaining_holders
         if has_timed_out:
-            # Without a connection, nobody knows who holds the lock. `error_for` returns the error that it is given only
-            # if a server answers, and otherwise an error that explains the outage.
+            # `wait_gone` also returns False during an outage, when nobody knows who holds the lock. `error_for` returns
+            # the error that it is given only if a server answers, and otherwise an error that explains the outage. So
+            # `still_held` is only a marker.
             still_held = ZkCoordError()
             error = coordinator.error_for(still_held)
             if error is not still_held:

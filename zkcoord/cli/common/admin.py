@@ -5,18 +5,23 @@ The *store* is ZooKeeper, Redis or a SQL database. `ZkAdmin` implements the inte
 for the others, which keep each lock for a *lease* that its holder renews.
 
 - A *member* is one holder or waiter of a lock. A lock's *queue* is all of its members.
+- A semaphore's *limit* is its number of permits, which is stored at its path. An *idle* semaphore has a limit, but no
+  members.
+- A *recipe* is a tool that zkcoord builds on locks and records, such as a job or a work queue.
 - A *record* is data that a recipe stores at a path, such as the state of a job. A job has a further record for each
   *slot*, which is one of its scheduled times.
-- A *reservation* is a lock whose *places* are held by names instead of processes. Each place is a record, and callers
-  wait for a place in the queue of an ordinary lock.
+- A *reservation* is a lock whose *places* are held by names instead of processes. Each place is a record, and so is a
+  *pause*, during which nobody gets one. Callers wait for a place in the queue of an ordinary lock.
 - A *partitioner* shares out parts of some work among processes.
 - A *note* is a text that a holder publishes for operators.
-- A *recipe* is a tool that zkcoord builds on locks and records, such as a job or a work queue.
 - A *view* is what a command prints: rows, their columns, and a text for when there are none.
 - The *history* is a list, kept only on ZooKeeper, of the locks that were broken, revoked or lost.
+- The *exporter* is the command that serves metrics to Prometheus. It keeps running during outages.
 
 A command reads the locks below a path, the *root*, in one of two ways. `locks` and `queues` yield them as they are
-read. `refresh` keeps them for `rows` and `wait_graph`, and can be repeated.
+read. `refresh` keeps them for `rows` and `wait_graph`, and can be repeated. On ZooKeeper, either is a *walk* that lists
+every znode. Since that is costly, the walk also remembers the paths of reservations and partitioners that it passes,
+and `read_reservations` and `partitioner_paths` use those of the walk that the command has made before.
 """
 
 import difflib
@@ -197,7 +202,11 @@ class BaseAdmin(ABC):
 
     @abstractmethod
     def raise_if_misconfigured(self, error: Exception) -> None:
-        """Raise an error if a wrong setting is the cause of `error`, so that waiting would not help."""
+        """
+        Raise an error if a wrong setting is the cause of `error`.
+
+        The exporter calls this if its first read fails: it waits out an outage, but waiting cures no wrong setting.
+        """
 
     @abstractmethod
     def members(self, path: str) -> tuple[Member, ...]:
@@ -221,11 +230,19 @@ class BaseAdmin(ABC):
 
     @abstractmethod
     def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
-        """Yield the members and the limit of each lock under `root` that has at least `least` members."""
+        """
+        Yield the members and the limit of each lock under `root` that has at least `least` members.
+
+        All members are read. Unlike `locks`, this leaves out idle semaphores, and locks that have no queue.
+        """
 
     @abstractmethod
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
-        """Yield the locks under `root`. Without `with_waiters`, their waiters may only be counted, not read."""
+        """
+        Yield the locks of every kind under `root`, for a listing.
+
+        Without `with_waiters`, their waiters may only be counted, not read, so that a long queue costs no extra time.
+        """
 
     @abstractmethod
     def departed_members(self, members: set[Member]) -> set[Member]:
@@ -322,9 +339,13 @@ class BaseAdmin(ABC):
                 click.echo(f"did you mean: {', '.join(map(path_text, similar))}", err=True)
 
     def lock_at(self, path: str) -> tuple[str, tuple[Member, ...]]:
-        """Return the path and the members of a lock or reservation. For a job, return those of the job's lock."""
+        """
+        Return the path and the members of the lock that a user means by `path`.
+
+        That is the lock at `path` if it has members. Otherwise, if a job's record is there, it is the job's lock, which
+        is below that path. Otherwise, it is the reservation at `path`, which is empty if there is none.
+        """
         members = self.members(path)
-        # A job's record is at the job's path, and its lock is below that path.
         lock = job_lock_path(path)
         if not members and slots_of(self.read_records({lock: [path]}).get(path, b"")):
             return lock, self.members(lock)
@@ -336,7 +357,7 @@ class BaseAdmin(ABC):
             yield from self.queues(root, least=2)
 
     def departed_members_or_none(self, members: set[Member]) -> set[Member] | None:
-        """Return the subset of `members` that have left. If the deadline passes, set `is_partial` and return None."""
+        """Return what `departed_members` returns. If the deadline passes, set `is_partial` and return None."""
         departed = None
         with self._partial_at_deadline():
             departed = self.departed_members(members)
@@ -348,7 +369,7 @@ class BaseAdmin(ABC):
 
     def is_held_without_queue(self, holder: Member, path: str) -> bool:
         """
-        Return whether `holder` holds `path` outside of a queue.
+        Return whether `holder` holds `path` outside of a queue, so that ``break`` and ``revoke`` must refuse it.
 
         That is so for a lock that is a single ephemeral znode, and for the semaphores of other libraries.
         """
@@ -378,7 +399,9 @@ class BaseAdmin(ABC):
         """
         Check whether a database transaction still keeps a lock that has no holder.
 
-        If so, return the last holder, and the pid of PostgreSQL's backend if that is known. Otherwise return None.
+        A holder on SQL can lock the row of its lock in its own transaction. That row then blocks the next holder, even
+        after the lease has expired. If so, return the last holder, and the pid of PostgreSQL's backend if that is
+        known. Otherwise return None.
         """
         return None
 
@@ -395,13 +418,15 @@ class BaseAdmin(ABC):
         """
         If the deadline passes in the ``with`` block although the server replies, advise a longer ``--timeout``.
 
-        The block's `ConnectionLostError` is then replaced by one with that advice.
+        An outage and a tree that is too large both end in `ConnectionLostError`, so a probe tells them apart. If it
+        gets a reply, the error is replaced by one with that advice. The error stays if the probe fails, or if it came
+        before the deadline. It also stays if the server has refused a request, as a full Redis does: that server would
+        reply to the probe, but more time would not help.
         """
         try:
             yield
         except ConnectionLostError as error:
-            # A server that refuses a request, as a full Redis does, would reply to the probe. Keep its refusal as the
-            # error. On a store with leases, a refusal is any cause other than a timeout.
+            # On a store with leases, a refusal is any cause other than a timeout.
             has_refused = self.lease_store_name and not isinstance(error.__cause__, TimeoutError | None)
             if has_refused or not self.deadline.is_over:
                 raise
@@ -500,9 +525,12 @@ class ZkAdmin(BaseAdmin):
         self._counting_client = CountingClient(coordinator.client)
         self.client: KazooClient = coordinator.client
         self.coordinator = coordinator
-        self._reader: LockReader | None = None  # keeps the locks between refreshes; None before the first
+        # Keeps the locks between refreshes. While it is None, the command has not called `refresh`, and the methods
+        # below use what `locks` or `queues` has seen, or walk the tree themselves.
+        self._reader: LockReader | None = None
         self._seen_event_names: set[str] | None = None  # the names in the history at the last `new_events`
-        self._event_names: dict[bytes, str] = {}  # the name of each returned event that is still stored
+        # By data, the znode name of each event that `new_events` has returned, while that znode exists.
+        self._event_names: dict[bytes, str] = {}
         self._reservation_record_paths: list[
             str
         ] = []  # the paths of the reservations' records that `locks` has seen
@@ -510,7 +538,7 @@ class ZkAdmin(BaseAdmin):
         self._partitioner_candidates: list[str] = []
 
     def count_requests(self) -> None:
-        """Make `request_count` count from now on."""
+        """Make `request_count` count from now on. The exporter needs that."""
         self.client = cast(KazooClient, self._counting_client)
 
     @property
@@ -519,11 +547,11 @@ class ZkAdmin(BaseAdmin):
 
     def ping(self, path: str) -> float:
         """
-        Run a transaction that changes nothing, and return the seconds that it took. It also brings the server up to
-        date.
+        Run a transaction that changes nothing, and return the seconds that it took.
 
-        The transaction needs a quorum. A server that is cut off from the others still replies to reads, and a leader
-        even to a sync.
+        A transaction needs a quorum, whereas a server that is cut off from the others still replies to reads, and a
+        leader even to a sync. The reply also shows that this server has applied all earlier writes, so that the next
+        reads are up to date.
         """
         # `connect` waits for a connection, and returns the kazoo client.
         self._counting_client.client = self.coordinator.connect(min(_PING_CONNECT_S, self._settings.timeout))
@@ -544,7 +572,11 @@ class ZkAdmin(BaseAdmin):
         return tuple(read_notes(self.client, self.deadline).values())
 
     def new_events(self) -> list[dict[str, object]]:
-        """Return the events that were added to the history since the last call. The first call returns none."""
+        """
+        Return the events that were added to the history since the last call.
+
+        Each event is a child znode of the history. The first call only remembers their names, and returns none.
+        """
         directory = f"{state_path()}/history"
         # `reply_if_readable` waits for the reply. It returns None for a znode that is missing or may not be read.
         names = set(
@@ -574,7 +606,11 @@ class ZkAdmin(BaseAdmin):
 
     def queues(self, root: str, least: int = 1) -> Iterator[MembersAndLimit]:
         def record_partitioner(path: str, children: list[str]) -> bool:
-            """Record a znode that may be a partitioner. Return False: the walk need not yield it."""
+            """
+            Called by the walk for each znode without members: record it if it may be a partitioner.
+
+            The result says whether the walk should keep the znode, which is of no use here.
+            """
             if "members" in children:
                 self._partitioner_candidates.append(path)
             return False
@@ -605,7 +641,11 @@ class ZkAdmin(BaseAdmin):
 
     def locks(self, root: str, *, with_waiters: bool) -> Iterator[LockView]:
         def limits(leaves: list[str]) -> dict[str, int]:
-            """Record the reservations' records among childless znodes, and return the limits in the others."""
+            """
+            Called by the walk with each batch of childless znodes: return the limits of the idle semaphores among them.
+
+            The records of reservations are childless, too. They are set aside for `read_reservations`.
+            """
             self._reservation_record_paths += filter(is_reservation_record, leaves)
             return self._idle_limits([path for path in leaves if not is_reservation_record(path)])
 
@@ -617,7 +657,8 @@ class ZkAdmin(BaseAdmin):
         """
         Return the limits of the idle semaphores among childless znodes, by path.
 
-        That takes a read of each znode, so it is skipped once half of ``--timeout`` has passed.
+        That takes a read of each znode. Once half of ``--timeout`` has passed, it is skipped, so that the rest of the
+        time goes to the locks that are in use. `show` then says that some are missing.
         """
         # The records of a job's slots have no limit, and there may be hundreds of them.
         candidates = [path for path in leaves if not path.rpartition("/")[2].startswith("slot-")]
@@ -681,7 +722,8 @@ class ZkAdmin(BaseAdmin):
         return {path: data or b"" for path, (data, _) in nodes.items()}
 
     def job_paths(self, root: str, *, is_repeated: bool) -> list[str]:
-        # `with_leaves` has the znodes for whose data `slots_of` has returned a prefix: the records of jobs.
+        # `directories.with_leaves` has the paths of jobs: the znodes whose slots the walk has skipped because of
+        # `slots_of`.
         if self._reader is not None:
             return sorted(self._reader.directories.with_leaves)
         directories = self._read_directories(root)

@@ -2,20 +2,23 @@
 The rules by which timers with different schedules for one job agree on one of them. No I/O and no clock.
 
 A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned time, and its
-`asked` is that time. A job's stored *plan* says which slot the job has reached, and when its next run is expected.
-A `JobHistory` is the content of the job's *record* in the store: its schedule, its plan and its last attempts.
+`asked` is that time. A *gap* is the time between two planned times, and to *catch up* a slot is to run it late. A
+`JobHistory` is the content of the job's *record* in the store: its schedule, its last attempts, and its *plan*. The
+plan says which slot the job has reached, when its next run is *expected*, and when that run is *overdue*, so that
+monitoring reports it as missing.
 
 The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting schedule, a
 *rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot simply ask them:
 
 1. A timer that has just started assumes a deployment, and replaces a schedule for which no host sends heartbeats.
-2. That opens a *dispute*. While it lasts, the hosts with the stored schedule send heartbeats, and rivals poll
-   them. A rival replaces the schedule only after the heartbeats have stopped. So neither an old host that
-   restarts during a deployment nor a host with another time zone takes the job back.
-3. The dispute ends an hour after the rival's next planned time. A rival that is still running has noticed the
-   change by then, and prolongs the dispute.
-4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as
-   those of 0.3.0 and ``zkcoord run``. The timer replaces that schedule only after the job has missed a run.
+2. That opens a *dispute*, in which the replaced schedule is the rival. While it lasts, the hosts with the stored
+   schedule write *heartbeats* to the dispute's record, and rivals *poll* both records. A rival replaces the schedule
+   only after the heartbeats have stopped. So neither an old host that restarts during a deployment nor a host with
+   another time zone takes the job back.
+3. The dispute ends an hour after the rival's next planned time. A rival that is still running has woken up and noticed
+   the change by then, and prolongs the dispute.
+4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as with
+   ``zkcoord run`` and very old releases. The timer replaces that schedule only after the job has missed a run.
 
 The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
 """
@@ -81,11 +84,12 @@ class Dispute:
         """
         Return the dispute with the schedule `rival`, whose next run is at `next_at`, and whose runs are `gap_s` apart.
 
-        The dispute is unchanged if the rival that it has already lasts as long and needs heartbeats as often.
-        So several rivals do not keep overwriting each other, and none shortens the dispute.
+        The record has room for one rival, but must serve all. So it keeps the latest planned time and the shortest
+        interval of heartbeats, and no rival shortens the dispute. If neither changes, the stored rival stays, so that
+        several rivals do not keep overwriting each other. The exception is a stored rival that has since become the
+        `holder`, and so is no rival any more.
         """
         beat_s = min(self.rival_beat_s, heartbeat_interval_s(gap_s))
-        # A rival that has become the `holder` is no rival any more, and so is always replaced.
         if next_at <= self.rival_at and beat_s == self.rival_beat_s and self.rival != self.holder:
             return self
         return replace(self, rival=rival, rival_at=max(next_at, self.rival_at), rival_beat_s=beat_s)
@@ -114,7 +118,9 @@ class ConflictingSchedule:
     """
     What one timer has seen of a stored schedule that is not its own.
 
-    `is_starting` says that the timer has found that schedule at its first poll, which suggests a deployment.
+    The timer keeps this object from the poll that finds the conflict until the job has the timer's schedule. It calls
+    `may_replace` at each poll, and `should_catch_up` at the end. `is_starting` says that the conflict was there at the
+    timer's very first poll, which suggests a deployment.
     """
 
     def __init__(self, *, is_starting: bool) -> None:
@@ -136,9 +142,17 @@ class ConflictingSchedule:
         """
         Record what a poll has read, and return whether the hosts with the stored schedule count as gone.
 
-        `own_schedule` is this timer's schedule, and `stored` is the job's. `expected` is when the job's next run is
-        expected, and when that run is overdue. Without heartbeats, a running timer waits until halfway
-        between those times.
+        After True, the timer tries to store `own_schedule` in place of `stored`. After False, it polls again.
+        `expected` is when the job's next run is expected, and when that run is overdue; None if that is unknown, which
+        counts as long ago. There are three cases:
+
+        - The last heartbeat was for the stored schedule. Its hosts are gone after `MAX_MISSED_HEARTBEATS` intervals of
+          silence.
+        - It has no heartbeats, and this timer is part of a deployment: True at once. It is not if it has seen such a
+          heartbeat before. Nor is it if the dispute already has its schedule as the rival: it is then an old host that
+          has restarted.
+        - Otherwise, only a missed run shows that the hosts are gone. The timer waits until halfway between the two
+          times, which gives those hosts time to start, and itself time to act before the run is overdue.
         """
         next_at, overdue_at = expected or (0.0, 0.0)
         self.stored_schedule = stored
@@ -148,7 +162,6 @@ class ConflictingSchedule:
             return self._update_silence_s(dispute, now) >= MAX_MISSED_HEARTBEATS * dispute.beat_s
         self._last_heartbeat_at = 0.0
         if dispute.rival == own_schedule and not dispute.is_expired(now):
-            # The dispute already has this timer's schedule, so this is a restart, not a deployment.
             self._is_starting = False
         return self._is_starting or now > (next_at + overdue_at) / 2
 
@@ -156,8 +169,9 @@ class ConflictingSchedule:
         """
         Update and return the seconds for which the hosts with the stored schedule have sent no heartbeat.
 
-        Only the first poll compares the clocks of two hosts. An outage or a suspend between two polls counts
-        as one missed heartbeat.
+        The first poll has only the heartbeat's own time to go by. Later polls avoid comparing the clocks of two hosts:
+        they reset the silence if that time has changed, and otherwise add the time since the last poll. They add at
+        most one interval, since an outage or a suspend between two polls does not show that those hosts are gone.
         """
         if not self._last_heartbeat_at:
             self._silent_s = max(0.0, now - dispute.beat_at)
@@ -173,20 +187,20 @@ class ConflictingSchedule:
         """
         Return whether to catch up the time `planned`, which this timer has left to the hosts with the former schedule.
 
-        It is caught up only before the `following` planned time, and in two cases. Either those hosts were already gone
-        at that time. Or they left before their own run of the same period, so that the period would have no run at all.
+        It is caught up only before the `following` planned time, and in two cases:
+
+        - Those hosts were already gone at `planned`, and this timer had only not noticed yet: their last heartbeat was
+          before it, and no more time has passed since than it takes to notice a silence.
+        - They have left before their own run, which was expected before `following`, and the job's last attempt was
+          more than half a gap before `planned`. Without a catch-up, neither schedule would have a run in this gap.
         """
         if not planned <= now < following:
             return False
         gap_s = following - planned
         time_to_notice_silence_s = (MAX_MISSED_HEARTBEATS + 1) * heartbeat_interval_s(gap_s)
-        # The first case: the last heartbeat came before `planned`, and no more time has passed since `planned` than it
-        # takes to notice that.
         if self._last_heartbeat_at < planned and now - planned <= time_to_notice_silence_s:
             return True
-        # The second case: those hosts would have run before `following`, and the job's last attempt was more than half
-        # a gap before `planned`. `counted_attempts` leaves out trials, whose slot names are of another form than the
-        # schedule gives.
+        # `counted_attempts` leaves out trials: attempts at slots whose names do not fit the schedule, such as ``v42``.
         last_at = max((run.asked for run in history.counted_attempts()), default=0.0)
         return self._expected_at < following and last_at < planned - gap_s / 2
 
@@ -207,7 +221,12 @@ def stored_timetable(history: JobHistory) -> Timetable | None:
 
 
 def has_missed_shared_time(history: JobHistory, table: Timetable, now: float) -> bool:
-    """Return whether the job has missed a time that both its stored schedule and `table` plan."""
+    """
+    Return whether the job has missed a time that both its stored schedule and `table` plan.
+
+    The timer asks this when it replaces the stored schedule by `table`. Such a run is owed under either schedule, so
+    the change must not drop it. False also if the search gives up after `_MAX_COMPARED_TIMES` steps.
+    """
     stored = stored_timetable(history)
     if stored is None or now < (history.next_at() or 0.0):
         return False
@@ -231,15 +250,18 @@ def with_changed_schedule(
     """
     Return the job's history with a new schedule, and the name of a slot to mark as done, or None.
 
-    `last` and `upcoming` are the slots of the new schedule's last and next planned time. The new times count
-    from now, so the change starts no run. If the former schedule has already done the next slot, under the
-    same name or for the same moment, the job's next run is the one after that.
+    The new plan says that the job has reached one of three slots of the new schedule. Hosts run only later slots:
 
-    `earlier` is the slot before `last`, if the job has missed a time that both schedules plan. The times then
-    count from that slot, so that each host catches up `last`, as it would without the change.
+    - Usually `last`, the slot of the last planned time, so that the change itself starts no run.
+    - `upcoming`, the next slot, if the former schedule has already done it, under the same name or for the same moment.
+      So it does not run twice.
+    - `earlier`, the slot before `last`, unless `last` or `upcoming` is done. The caller passes it if the job has missed
+      a time that both schedules plan. The hosts then catch up `last`, as they would without the change.
 
-    Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails
-    may leave only the old hosts, which are idle, and take the job back at their next planned time.
+    If the chosen slot is done, its name is returned, so that the caller also stores that in the slot's own record.
+
+    Until its first run, the job is overdue no earlier than under the former schedule: a deployment that fails may leave
+    only the old hosts, which are idle, and take the job back at their next planned time.
     """
 
     def is_done(slot: Slot) -> bool:
@@ -251,7 +273,8 @@ def with_changed_schedule(
         slot = earlier
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
-    # `is_fixed` says that the schedule was changed on purpose.
+    # `is_fixed` marks the schedule as set on purpose. It is stored only for old releases, which otherwise let hosts
+    # with "hour" and with "day" share one job.
     plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)
     # The caller has the job's lock, so an attempt that is still recorded as running has died.
     new_history = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
@@ -259,7 +282,11 @@ def with_changed_schedule(
 
 
 def unfinished_attempt(history: JobHistory, now: float) -> JobAttempt | None:
-    """Return the last attempt at the job's current slot if it has failed or died, so that it may need a retry."""
+    """
+    Return the last attempt at the job's current slot if it has failed or died; else None.
+
+    The timer asks this after it has replaced the schedule, to retry that slot in place of the hosts that are gone.
+    """
     # The attempt that decides the job's state is the last of `counted_attempts`.
     last = next(reversed(history.with_running_as_died().counted_attempts()), None)
     # The slot is current until the job's next run is expected.

@@ -61,8 +61,13 @@ class ReservationRecords:
         """
         Read the unexpired records. If the path is unused and the store can, add a place in the same request.
 
-        The new place allows no other. Unlike with an acquire, a request that has failed may still add its place
-        after a release of the name.
+        This is a shortcut for the sender of a unique Celery message, whose path is usually free. An ordinary
+        acquire takes several requests, since it goes through the reservation's queue. If no place was added, the
+        caller can tell from the records whether such an acquire is worth trying.
+
+        The new place has a limit of one, so no other name gets a place beside it. If this call fails, its request
+        may still arrive and add the place, even after the caller has released `holder`. An ordinary acquire rules
+        that out.
 
         Returns:
             The pauses and places, including a new one; and the new place, or None if none was added.
@@ -97,11 +102,14 @@ class ReservationRecords:
         """
         Give the place of `holder` a new ttl, and return its token.
 
-        Return None if the holder has no place, a condition does not hold, or the place will be released at the end
-        of the caller's ``atomic`` block of Django.
+        Return None if the holder has no place, or a condition does not hold. Return None also if the caller has
+        released the place inside Django's ``atomic``: that release takes effect only at the end of the block, but
+        the place already counts as given up.
 
-        If another caller has written the same data since this call began, that counts as this renewal. That way,
-        many concurrent renewals need only a few writes.
+        The place is read, and then written only if it is unchanged. After a conflict, it is read again. If it then
+        has the data that this call would write, and was written since this call's first read, that write counts as
+        this renewal: a ttl runs from the write, so the place lasts long enough. That way, many concurrent renewals
+        need only a few writes.
 
         Args:
             if_ttl_ms: renew only if the place's last write had this ttl.
@@ -146,8 +154,8 @@ class ReservationRecords:
                 # `put` writes only if the record is still as it was read, and returns whether it has written.
                 if is_renewed or store.put(own_place.path, own_place.stored, data, deadline):
                     return own_place.token
-                # With a ttl, an unknown time of 0 must not be used: an old write would count as this renewal.
-                # Without a ttl, the place never expires, so a write of any age will do.
+                # The time is 0 if it is unknown, as after `seen`. As `began_ms`, that would let a write of any age
+                # count as this renewal, which is right only for a place without a ttl, since that never expires.
                 if snapshot.now_ms or not ttl_ms:
                     began_ms = min(began_ms, snapshot.now_ms)
             except ConnectionLostError as error:
