@@ -11,7 +11,11 @@ is all before the first entry. An entry has the fields of `Participant`, with sp
 
 A *member* is one holder or waiter, and its *owner* is its unique id. Its `Rule` says whom it waits for: the rule's
 *weight* is a number of permits, or 0 in a read/write lock; its *marker* names its kind, such as reader; and its
-*blockers* are the markers that it must wait for. A semaphore's *limit* is the number of permits that it has.
+*blockers* are the markers that it must wait for. A semaphore's *limit* is the number of permits that it has, which the
+semaphore's `resize` can change while it is held.
+
+A member *joins* by having the store append its entry. The store does not parse the list: the client finds out from the
+reply whether its member holds the lock. In an *upgrade*, a reader joins a second time, as a writer.
 """
 
 import json
@@ -98,7 +102,11 @@ def demand_of(rule: Rule) -> str:
 
 
 def join_pattern_of(rule: Rule) -> str:
-    """Return a string that occurs only in lists of the kind and limit that this rule may join."""
+    """
+    Return a string that occurs only in lists of the kind and limit that this rule may join.
+
+    The store searches the list for it before it appends an entry.
+    """
     if not rule.weight:
         return _READ_WRITE_FIELDS
     return _SEMAPHORE_FIELDS if rule.limit is None else f'{_SEMAPHORE_FIELDS}"permits":{rule.limit},'
@@ -211,7 +219,12 @@ class Participants:
         return newcomer in granted_participants([*others, newcomer], self.limit)
 
     def holders(self) -> set[str]:
-        """Return the ids of the members that hold the lock or may hold it, even above a shrunk limit."""
+        """
+        Return the ids of the members that hold the lock or may hold it.
+
+        The order alone does not show them all, since a holder keeps its permits if `resize` lowers the limit. The
+        states alone do not either, since a holder may still be `JOINED`.
+        """
         marked_holders = {member.owner for member in self.members if member.state != JOINED}
         return marked_holders | {member.owner for member in granted_participants(self.members, self.limit)}
 
@@ -280,13 +293,15 @@ def capacity_condition_for(rule: Rule, seen: Participants | None, *, is_upgrade:
     """
     Return the condition that a list must meet for a new member to be granted at once.
 
-    The store checks it for a non-blocking acquire, without parsing the list: it adds up a cost for each
-    occurrence of certain strings. ";" occurs once in each entry, and " w " in that of a writer. So a writer
-    accepts no entry, except its own reader in an upgrade, and a reader accepts no writer.
+    A non-blocking acquire joins under this condition, so that it leaves no entry in the list of a busy lock. The store
+    checks it without parsing the list: it adds up a cost for each occurrence of certain strings, and compares the sum
+    with a maximum. ";" occurs once in each entry, and " w " in that of a writer. So a writer accepts no entry, except
+    its own reader in an upgrade, and a reader accepts no writer.
 
-    For a semaphore, the costs add up to the permits of all members: each entry costs the whole limit, and an
-    entry with a known weight gets the difference back. A member whose weight is not in `seen` costs the whole
-    limit, so the store refuses the join, and its reply shows that weight.
+    For a semaphore, the costs add up to the permits of all members: each entry costs the whole limit, and an entry with
+    a known weight gets the difference back. A member of another weight than those in `rule` and `seen` costs the whole
+    limit, so the store refuses the join, as it does if the limit is unknown. Its reply shows what was missing, and is
+    `seen` in the next try.
 
     `seen` is the list from the last reply, in which the member would have been granted; None before the first reply.
     """

@@ -41,8 +41,8 @@ from zkcoord._stores.zookeeper.kazoo.tls import connect_encrypted
 _FAILURE_EVENTS = _platform.POLL_FAILED
 
 #: How long a new client waits for one of several hosts to accept TCP, in seconds. It is short because the client's
-#: first lock is waiting, perhaps with a short timeout. `ServerOrder.begin_attempt` says which attempts have this
-#: timeout.
+#: first lock is waiting, perhaps with a short timeout. It applies to the *first round*: at most half of the addresses,
+#: since no more can be dead in an ensemble that has a quorum.
 _FIRST_ROUND_S = 0.5
 
 log = get_logger("session")
@@ -214,7 +214,7 @@ class OwnedClientHandler(QuickHandler):
         atexit.unregister(self.stop)
 
     def spawn(self, func: Callable[..., object], *args: Any, **kwargs: Any) -> threading.Thread:
-        """Run a function on a new daemon thread that is marked as one of zkcoord's, and return the thread."""
+        """Run a function on a new daemon thread, and return it. Under gevent, its mark stops it in a forked child."""
         thread = process.mark_as_own(threading.Thread(target=func, args=args, kwargs=kwargs, daemon=True))
         thread.start()
         return thread
@@ -224,7 +224,12 @@ class OwnedClientHandler(QuickHandler):
             super().stop()
 
     def create_connection(self, *args: Any, **kwargs: Any) -> Any:
-        """Connect to the host's current address, with this handler's timeout, which is shorter than kazoo's."""
+        """
+        Connect to the host's current address, with this handler's timeout, which is shorter than kazoo's.
+
+        kazoo calls this at the start of each attempt. `begin_attempt` counts the attempt, and returns whether it is in
+        the first round. Only the wait for TCP is shorter then, and not that for the TLS handshake.
+        """
         self._is_connecting = True
         timeout_s = min(kwargs.get("timeout") or self.connect_timeout_s, self.connect_timeout_s)
         tcp_s = min(timeout_s, _FIRST_ROUND_S) if self.servers.begin_attempt() else timeout_s
@@ -245,8 +250,13 @@ class OwnedClientHandler(QuickHandler):
         """
         Wait for sockets, as `select.select` does, but with this handler's timeout until the session is established.
 
-        kazoo's positional arguments are the readers, the writers, the error sockets and the timeout. If a request for a
-        new session gets no reply in time, that is recorded in `servers`.
+        kazoo's positional arguments are the readers, the writers, the error sockets and the timeout. If no socket is
+        ready while it connects, it tries the next server.
+
+        A new session is a write, which a slow disk delays on all servers, and each retry adds another write. So
+        `servers` counts the requests for a new session that get no reply. Once a majority has been too slow, its
+        `timeout_multiplier` is above 1, and such a request gets that many timeouts. A client that only resumes its
+        session gets one.
         """
         # Once the session is established, kazoo waits on two sockets: for replies, and for new requests.
         if len(args[0]) > 1:
@@ -254,8 +264,7 @@ class OwnedClientHandler(QuickHandler):
         # Without a fourth argument, there is no timeout to shorten.
         if not self._is_connecting or len(args) != 4:
             return super().select(*args, **kwargs)
-        # `timeout_multiplier` is 1, or more once a majority of the servers has been too slow to make a session. Wait in
-        # parts, so that stopping the client does not have to wait for all of them.
+        # Wait in parts, so that a client that is stopped meanwhile does not wait for all of them.
         for _ in range(self.servers.timeout_multiplier):
             ready = super().select(*args[:3], min(args[3], self.connect_timeout_s), **kwargs)
             if not self.needs_session() or any(ready):
