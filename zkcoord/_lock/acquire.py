@@ -1,25 +1,26 @@
 """
 The part of acquiring a lock that is the same on every store: what happens in this process, before any request.
 
-An *owner* is the thread, task or name (``owner=``) for which a lock is acquired. Each successful acquire
-returns a *grant*. All grants of one owner on one lock share a *hold*, which is the lock as the store knows
-it. A *member* is an entry in a lock's queue, such as a znode. A *key* is (path, marker, owner key), where the
-marker is the kind of member, such as reader or writer. A multi-lock has one key for each of its paths. A *rule*
-has a member's marker, and its *blockers*: the markers of the members that it waits for.
+An *owner* is the thread, task or name (``owner=``) for which a lock is acquired. Each successful acquire returns a
+*grant*. All grants of one owner on one lock share a *hold*, which is the lock as the store knows it. A hold is *lost*
+if it ends without a release. A *member* is an entry in a lock's queue, such as a znode, and its *marker* is its kind,
+such as reader or writer. A *key* is (path, marker, owner key). A multi-lock has one key for each of its paths. A *rule*
+has a member's marker, and its *blockers*: the markers of the members that it waits for. `spec.peer_markers` has a
+(path, rule, marker) for each other kind of member that can be in the lock's queues.
 
-An acquire first looks up its keys in the client's `OwnerTable`:
+The store's subclass of `BaseAcquire` first calls `reenter_or_register`, which looks up the keys in the client's
+`OwnerTable`:
 
 - If the owner has a hold, the acquire re-enters it, and needs no request.
 - If another acquire of the owner is running, it waits for that acquire to end, and looks up the keys again.
-- Otherwise it registers itself under the keys, and the store's subclass of `BaseAcquire` joins the lock's queue.
+- Otherwise it registers itself under the keys. The subclass then calls `find_paired_hold` if there are peer markers,
+  and joins the lock's queue. It enters the new hold in the table, if it gets one, and calls `unregister`.
 
-A database transaction that has written under a lock can *keep* that lock until it ends, even after the program
-has released it.
+A database transaction that has written under a lock can *keep* that lock until it ends, even after the program has
+released it.
 
-Methods that return a `Procedure` are generators, which yield whenever they wait. So both threads and tasks
-can run them.
-
-A *mailbox* is the queue in which a waiting thread or task receives messages from other threads.
+A *mailbox* is the queue in which a waiting thread or task receives messages from other threads. Methods that return a
+`Procedure` are generators, which yield whenever they wait for one. So both threads and tasks can run them.
 """
 
 import sys
@@ -81,10 +82,10 @@ class OwnerTable(dict[HoldKey, "BaseAcquire | Hold"]):
 
     def change_owner(self, hold: Hold, spec: Spec, owner_key: str) -> bool:
         """
-        Transfer a hold that is not in use to another owner. `spec` describes the hold's lock.
+        Transfer a hold that the program does not use, such as a kept one, to another owner. `spec` describes its lock.
 
-        Return False, and transfer nothing, if the new owner has another hold or acquire under one of the
-        keys, or if the old owner also holds the other side of this read/write lock.
+        Return False, and transfer nothing, if the new owner has another hold or acquire under one of the keys, or if
+        the old owner also holds the other side of this read/write lock.
         """
         old_keys = hold.keys
         new_keys = tuple([(path, marker, owner_key) for path, marker, _ in hold.keys])
@@ -154,7 +155,9 @@ class BaseAcquire:
 
     def has_to_queue(self) -> bool:
         """
-        Return whether the owner neither holds the lock nor is acquiring it. Call this before `reenter_or_register`.
+        Return whether the owner neither holds the lock nor is acquiring it, so that metrics count this call as a wait.
+
+        Call this before `reenter_or_register`, or it finds this acquire itself in the table.
         """
         # A lost hold remains in the table until it is cleaned up.
         entry = self._owners.get(self.keys[0])
@@ -224,10 +227,11 @@ class BaseAcquire:
 
     def is_deadlocked(self) -> bool:
         """
-        Return whether this acquire should give up, because an open transaction may block it forever.
+        Return whether this acquire, which has no timeout, should give up, since a transaction may block it forever.
 
-        That is assumed once a transaction alone has kept a lock for `waits.MAX_WAIT_S`, if it is the caller's
-        transaction, or the lock has one of these paths. Also sets `deadlock_check_at` to the time of the next check.
+        The subclass calls this at `deadlock_check_at`, which is moved here to the time of the next check. The result is
+        True once a lock has been kept for `waits.MAX_WAIT_S` after the program's release, and either the caller's own
+        transaction keeps it, or it has one of this acquire's paths.
         """
         remaining_s = waits.remaining_wait_s([path for path, _, _ in self.keys])
         self.deadlock_check_at = clock.now() + remaining_s
@@ -254,7 +258,7 @@ class BaseAcquire:
             GrantLostError: the owner has lost this lock, and has not released it.
         """
         spec = self.spec
-        for path, rule, marker in spec.peer_markers:  # the other kinds of member that can be in these queues
+        for path, rule, marker in spec.peer_markers:
             hold = self._owners.find((path, marker, self.owner.key))
             if hold is None:
                 continue
@@ -274,15 +278,23 @@ class BaseAcquire:
         """
         Transfer to this owner the locks on these paths that only the caller's own transactions still hold.
 
-        If the program acquires a kept lock again in the transaction that keeps it, it must not wait for
-        itself. So it takes over the hold, whoever the owner was, and even if the lock is not reentrant.
+        If the program acquires a kept lock again in the transaction that keeps it, it must not wait for itself. So it
+        takes over the hold, whoever the owner was, and even if the lock is not reentrant.
 
-        A *request* is here one that the application serves, such as a web request. A lock that the transaction of
-        another request keeps is only taken over by the same named owner.
+        The transaction of another *web request* (or other unit of work that the application serves) is normally left
+        alone. But some transactions can stay open while their thread goes on to serve the caller's web request. If the
+        owner is the same, the caller would then re-enter their hold. So:
+
+        - A thread or task gives that hold to a new, unique owner, and then waits for it like any other.
+        - A named owner takes it over.
+        - If another task has acquired the hold, it stays as it is, since `_check_reentry` refuses that anyway.
+
+        A hold *covers* this acquire if it has all of its paths, with the same markers. Only then does it give a grant.
+        Otherwise it is still transferred, and may become the paired hold, as when a reader takes over a write lock. A
+        semaphore takes over only a hold that covers it, and has at least its `weight`, the number of permits.
 
         Returns:
-            Whether this acquire now has its grant. If not, a hold may still have been transferred, and become
-            its paired hold, as when a reader takes over a write lock.
+            Whether this acquire now has its grant, in `hold_ref`.
 
         Raises:
             AlreadyHeldError: this multi-lock would wait for a kept lock that has only some of its paths.
@@ -300,8 +312,6 @@ class BaseAcquire:
                 if owners.get(hold.keys[0]) is not hold or not kept.is_held_only_by_transaction:
                     continue
                 if hold not in callers_holds:
-                    # Another request's transaction keeps it. That matters only if the transaction can stay open while
-                    # its thread serves this request, which would then re-enter the hold as the same owner.
                     _, _, kept_owner_key = hold.keys[0]
                     is_same_owner = kept_owner_key == self.owner.key
                     if (
@@ -310,20 +320,16 @@ class BaseAcquire:
                     ):
                         continue
                     if self.owner.name is None:
-                        # Give the hold to a new, unique owner, so that this request waits like any other.
                         owners.change_owner(hold, kept_spec, f"name:{new_owner_key()}")
                         continue
                 # `key[:2]` is the path and the marker, without the owner.
                 covers_acquire = {key[:2] for key in self.keys} <= {key[:2] for key in hold.keys}
-                # Only a semaphore has a weight: the number of permits. Its kept hold must have at least as many as this
-                # acquire needs.
                 if rule.weight and not (covers_acquire and rule.weight <= kept_spec.rule.weight):
                     continue
                 if not covers_acquire and len(paths) > 1:
                     raise AlreadyHeldError(
                         self.spec.display_path, f"{kept.why_still_held}, and {_PARTIAL_OVERLAP_TEXT}"
                     )
-                # `add_grant` also fills `self.hold_ref`, from which the caller takes the hold.
                 if (
                     owners.change_owner(hold, kept_spec, self.owner.key)
                     and covers_acquire
@@ -393,17 +399,21 @@ class BaseAcquire:
 
         Return None then. Return a `Stop` if this acquire must end first, as after a timeout or a cancellation.
 
+        If the owner has a paired hold, `other` may be waiting in the queue for that very hold, and so never end:
+
+        - For readers, `other` may have queued before its owner got the write lock. It is told to start again, paired
+          with that hold. A multi-lock (`spec.more`) cannot be paired.
+        - For an upgrade, a blocking `other` waits for the release of the owner's read lock. An upgrade must not wait
+          for that, so it times out at once.
+
         Raises:
             UpgradeError, AlreadyHeldError: the owner holds this path in a way that would make it wait for itself.
             GrantLostError: the owner has lost this lock, and has not released it.
         """
         paired_hold = self.find_paired_hold() if self.spec.peer_markers else None
         if paired_hold is not None and self.spec.is_shared and not other.spec.more:
-            # The other reader would wait in the queue for its owner's write lock. Make it use that hold instead.
             other.post(Stop(HasPairedHold()))
         self.has_waited = True
-        # An upgrade must not wait. But the other acquire, a blocking one, waits for this owner's read lock to be
-        # released.
         if paired_hold is not None and self.is_upgrade and not other.is_try:
             return Stop(TimedOut())
         other.waiting_acquires.append(self)

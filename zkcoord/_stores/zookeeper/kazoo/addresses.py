@@ -101,8 +101,10 @@ class AddressBook:
 
     def addresses_of(self, hosts: Iterable[tuple[str, int]], logger: logging.Logger) -> list[Address]:
         """
-        Return the addresses for one round of attempts, in random order. Warn on `logger` of each host without an
-        address.
+        Return the addresses for one round of attempts, in random order. Warn on `logger` of each host without one.
+
+        The client calls this before it tries all servers in turn. The names are looked up in parallel. Only while no
+        address at all is known does this wait long for DNS, since there is then nothing else to try.
         """
         is_none_known = not any(name.ips for name in self._names.values())
         names = [self._host_name(host.strip(), port) for host, port in hosts]
@@ -123,6 +125,8 @@ class AddressBook:
     def current_address(self, host: str, address: tuple[str, int]) -> tuple[str, int]:
         """
         Return `address`, a pair of IP address and port; or a new address of `host`, if the host is known to have moved.
+
+        The client calls this before each attempt, since the answer of `addresses_of` may be outdated by then.
         """
         name = self._host_name(host, address[1])
         name.start_look_up()

@@ -1,21 +1,26 @@
 """
-Builds the requests of one acquire about its locks' directories and its own members, and turns their replies
-into events.
+Builds the requests of one acquire about its locks' directories and its own members, and turns their replies into
+events.
 
-A lock's *directory* is the znode at its path. A *member* is the ephemeral child of one holder or waiter, and
-the members form the lock's *queue*. A member's name is a unique *prefix* and a sequence number. A multi-lock
-joins several queues, which `queue_index` numbers. The *events* are the input of the acquire's state machine.
+A lock's *directory* is the znode at its path. A *member* is the ephemeral child of one holder or waiter, and the
+members form the lock's *queue*. A member's name is a unique *prefix* and a sequence number. A multi-lock joins several
+queues, which `queue_index` numbers. A semaphore's *limit*, its number of permits, is its directory's data. An *owner*
+is the thread, task or name for which a lock is acquired.
 
-A `Request` is (operation, packed body, callback, watch). The acquire calls the callback with the reply's
-error code (0 = success), the received bytes, and the offset of the body in them. The callback returns an
-event, or None if there is nothing to act on.
+The acquire has a state machine, which takes *events* and gives *commands*. For a command, the acquire calls a method
+here, and sends the requests that it returns. A `Request` is (operation, packed body, callback, watch). The acquire
+calls the callback with the reply's error code (0 = success), the received bytes, and the offset of the body in them.
+The callback returns the next event, or None if there is nothing to act on. A `Stop` event ends the acquire.
 
-Directories are container nodes, which the server deletes when they have been empty for a while. So locks that
-are used only once leave nothing behind. On servers without containers, directories are persistent nodes. A
-missing chroot is also created, as a persistent node, since it belongs to the application.
+A request that is lost with its connection is not repeated here. After the reconnect, the state machine gets the event
+`Connected`, and *recovers*: it gives the commands that it still needs. The same happens at `resumes_at`.
 
-The creates of directories that may be missing are sent in front of the member's create, which shows whether
-they worked.
+Directories are container nodes, which the server deletes when they have been empty for a while. So locks that are used
+only once leave nothing behind. On servers without containers, directories are persistent nodes. A missing chroot is
+also created, as a persistent node, since it belongs to the application.
+
+The creates of directories that may be missing are sent in front of the member's create, which shows whether they
+worked.
 """
 
 import weakref
@@ -137,17 +142,22 @@ class QueueRequests:
         """
         Return the requests that create a member, preceded by the creates of directories that may be missing.
 
-        For a multi-lock, send a transaction instead, and return no requests. If the create exceeds a size
-        limit, post a `Stop` to the acquire, and return no requests.
+        1. Build the member's data: a JSON object that describes the owner, or, for a lock that replaces kazoo's, only
+           its `identifier`.
+        2. Record the paths before anything is sent, so that an interrupted create is cleaned up.
+        3. Count them in the session's *budget*, which limits the bytes of the paths of its ephemeral znodes. Only the
+           first create can be refused: a waiter that creates its member again, as in a new session, keeps its share.
+        4. Return the requests. For a multi-lock, send them here instead, with the members in one transaction.
+
+        If the create exceeds a size limit, post a `Stop` to the acquire, and return no requests.
 
         Args:
             prefix: the member's name in the first queue, without the sequence number.
-            number: the sequence number to use; empty if the server is to choose it.
+            number: the sequence number to use; empty if the server is to choose it. A reader whose owner holds the
+                write lock takes the number of that member, and so its place in the queue.
             other_prefixes: the prefixes in a multi-lock's other queues.
         """
         acquire = self.acquire
-        # Only a lock that replaces kazoo's has an identifier, which is its member's whole data. Otherwise the data is a
-        # JSON object that describes the *owner*: the thread, task or name for which the lock is acquired.
         identifier = self.spec.identifier
         data = identity.encode(acquire.owner, self.spec.label) if identifier is None else identifier
         # A semaphore's member wakes the waiter behind by a write to itself, so it can promise that only if the ACL
@@ -173,15 +183,12 @@ class QueueRequests:
         # The members of earlier attempts are gone or being deleted, so the budget must not count them again.
         for path in self.member_prefixes:
             self.session.state.pending_creates.pop(path, None)
-        # Record the paths before the request is sent, so that an interrupted create is cleaned up.
         self.member_prefixes += paths
         for path in paths:
             self.session.state.pending_creates[path] = acquire
-        # The *budget* limits the bytes of the paths of a session's ephemeral znodes. Both branches count the new paths,
-        # but only `error_if_full` can refuse them.
         budget = self.session.budget
         size = size_of(paths, SEQUENCE_DIGITS)
-        if is_retry:  # a waiter keeps its share of the budget, for example in a new session
+        if is_retry:
             budget.ledger.spend(size)
         elif error := budget.error_if_full(self.spec.path, size):
             # If an open database transaction keeps locks in this session, this returns a sentence that says so.
@@ -209,8 +216,7 @@ class QueueRequests:
         create = self.session.probing_request(
             operation, body, partial(self._on_created, operation, prefix, paths)
         )
-        # A `number` is that of the owner's write member, which is in the same directory. `is_in_use` means that this
-        # client has used the directory a moment ago. In both cases, the directory is assumed to exist.
+        # The directory is assumed to exist if it has the owner's write member, or this client has just used it.
         if number or self.session.directories.is_in_use(self.directories[0], now()):
             return [create]
         return [*self._directory_creates(), create]
@@ -292,10 +298,14 @@ class QueueRequests:
         """
         Learn from the reply to a directory's create whether later acquires need to send that create.
 
-        `unused_s` is for how long this client had not used the directory.
+        They stop sending it once the directory has survived `LASTING_S` without use, in total. A directory that still
+        exists has survived `unused_s`, the time for which this client had not used it. If the create was for a
+        persistent node, or was forbidden, another would be of no use, so the whole `LASTING_S` is credited at once.
+
+        The session also records which directories are new containers, in order to refuse data that would vanish with
+        them.
         """
-        if flags == protocol.PERSISTENT or code == protocol.NO_AUTH:  # another create would be of no use
-            # Once a directory has survived `LASTING_S` without use, in total, it is no longer created in advance.
+        if flags == protocol.PERSISTENT or code == protocol.NO_AUTH:
             self.session.directories.record_survival(path, LASTING_S)
             if not code:
                 self.session.directories.record_persistent(path)
@@ -321,7 +331,8 @@ class QueueRequests:
         """
         Return a single request that lists a semaphore's members again. `is_watched` also watches the children.
 
-        The stat in the reply shows whether the limit is still the same. If not, members and limit are read again.
+        This saves the second request of `list_queue`: the stat in the reply shows whether the directory's data, and so
+        the limit, are still those in `self.limit`. If not, or if the directory is gone, `list_queue` is sent after all.
         """
         path = self.directories[0]
         session = self.session
@@ -329,7 +340,6 @@ class QueueRequests:
 
         def on_reply(code: int, data: bytes, offset: int) -> m.Event | None:
             if connection_count != session.connection_count or code == protocol.CONNECTION_LOSS:
-                # After a reconnect, the acquire gets the event `Connected`, and recovers.
                 return None
             if code and code != protocol.NO_NODE:
                 return self.on_refused(self.spec.path, EXCEPTIONS[code]())
@@ -404,7 +414,11 @@ class QueueRequests:
     # --- rare requests, which use kazoo's records
 
     def send(self, requests: Requests[Event | None]) -> None:
-        """Send the requests one after another, and post the event that they return to the acquire."""
+        """
+        Send the requests of one of the generators below, each after the reply to the one before.
+
+        The replies come through the acquire's mailbox. The event that the generator returns is posted there, too.
+        """
 
         def advance(*reply: Any) -> None:
             try:
@@ -420,7 +434,8 @@ class QueueRequests:
         """
         Delete the members of a non-blocking acquire, but only if the members that block it still exist.
 
-        Return `Withdrawn`, which says whether they were deleted, or the event for an error.
+        If one of those has gone, the acquire may yet get the lock, so it keeps its place. Return `Withdrawn`, which
+        says whether the members were deleted, or the event for an error.
         """
         checks = [CheckVersion(self.path_of(command.queue_index, name), -1) for name in command.blockers]
         deletes = [
@@ -433,17 +448,23 @@ class QueueRequests:
         return self.on_refused(self.spec.path, failure)
 
     def trigger_watches(self, queue_index: int) -> Requests[Event | None]:
-        """Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows it."""
+        """
+        Fire the watches on a queue's children: create and delete a child in one transaction, so no list shows it.
+
+        A non-blocking acquire that gives up without having joined the queue does this. It tells a holder that only
+        keeps the lock for reuse (``linger=``) that another client wants it.
+        """
         path = self.path_of(queue_index, "zkcoord-knock")
         yield Transaction([Create(path, b"", list(self.acl), 0), Delete(path, -1)])
         return None
 
     def make_parents(self) -> Requests[Event | None]:
         """
-        Have the missing directories created, and return `ParentsMade`, or the event for an error.
+        After `ParentMissing`, have the directories created. Return `ParentsMade`, or the event for an error.
 
-        The first call only forgets that they exist, so their creates are sent with the next member's. Later
-        calls create them one by one, to see the errors.
+        `ParentsMade` makes the acquire call `create` again. So the first call only forgets that the directories exist,
+        and their creates are then sent with the member's. Those creates report no errors, so later calls create the
+        directories one by one.
         """
         if not self._has_missed_directory:
             self._has_missed_directory = True
@@ -513,12 +534,17 @@ class QueueRequests:
         """
         Record a semaphore's limit in its directory, which exists but has no data. The first client to do so wins.
 
-        The directory may be a container node, which the server deletes, with the limit, when it has been
-        empty for a while. A client cannot find out which kind it is. So this replaces it by a persistent
-        node, deletes the own `members` in the same transaction, and returns an empty list of children.
+        The directory may be a container node, which the server deletes, with the limit, when it has been empty for a
+        while. A client cannot find out which kind it is. Hence these steps:
 
-        If the directory has other members, its ACL is unknown, or the credentials do not suffice, the limit
-        is written into the existing directory, and the queue is listed again.
+        1. Read the directory. If it has data by now, or changes or vanishes during a later step, another client was
+           faster: list the queue again.
+        2. Replace the directory by a persistent node with the limit and the same ACL. That transaction must delete the
+           own `members`, too. Return an empty list of children, so that the acquire starts again.
+        3. If the directory has other members, its ACL is unknown, or the credentials do not suffice, write the limit
+           into the existing directory instead, and list the queue again.
+
+        After a new list was sent, the result is None. Other errors go to `on_refused`.
         """
         directory = self.spec.queues[queue_index][0]
         path = self.directories[queue_index]
@@ -536,7 +562,6 @@ class QueueRequests:
                 results, error = yield Transaction([*deletes, Create(path, encode_limit(limit), acl, 0)])
                 if results and transaction_error_of(results) is None:
                     self.session.directories.record_persistent(path)
-                    # The own member is deleted, so the acquire starts again.
                     return ChildrenListed(prefix, queue_index, ())
                 cause = transaction_error_of(results or ())
                 if isinstance(cause, BadVersionError | NoNodeError):
@@ -544,7 +569,7 @@ class QueueRequests:
             if isinstance(error, NoAuthError | None):
                 _, error = yield SetData(path, encode_limit(limit), version)
                 error = error and with_denied_znode(error, path, "WRITE")
-        if error is None or isinstance(error, BadVersionError | NoNodeError):  # another client was faster
+        if error is None or isinstance(error, BadVersionError | NoNodeError):
             self.session.send_requests(self.mailbox, self.list_queue(prefix, queue_index))
             return None
         return self.on_refused(directory, error)
@@ -593,10 +618,10 @@ class _Listing:
         queue_requests = self._queue_requests
         path = queue_requests.directories[self._queue_index]
         session = queue_requests.session
-        # While a directory is in this table, other acquires share one request for its children.
+        # The acquire has entered the directory here, so that other acquires share one request for its children while
+        # this one is under way.
         session.state.directories_being_listed.pop(path, None)
         if self._connection_count != session.connection_count:
-            # The reply is from an earlier connection. After a reconnect, the acquire gets `Connected`, and recovers.
             return None
         if code == protocol.NO_NODE:
             return m.ChildrenListed(self._prefix, self._queue_index, None)
@@ -616,7 +641,11 @@ class _Listing:
         return None
 
     def on_limit(self, code: int, data: bytes, offset: int) -> m.Event | None:
-        """Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed."""
+        """
+        Return `ChildrenListed` with the limit from this reply; None if the read of the children has failed.
+
+        An error of this read is handled like one of that read.
+        """
         if self._children is None:
             return None
         if code:

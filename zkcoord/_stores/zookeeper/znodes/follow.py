@@ -120,18 +120,32 @@ class Follower:
         return self
 
     def __next__(self) -> Any:
-        """Wait until the state differs from the last one, and return it. Stop after the timeout or `close`."""
+        """
+        Wait until the state differs from the last one, and return it. Stop after the timeout or `close`.
+
+        Each round has these steps:
+
+        1. Replace `_wake` first, so that any later change or `close` ends the wait of this round.
+        2. Read the stale znodes, which also sets their watches again. If the state is new, return it.
+        3. Wait for a watch event. If none comes for a while, mark the znode as stale, in case a watch was lost.
+
+        Watches go on reporting between two calls, but the listener for the connection does not. So a session that
+        has ended meanwhile is recognized by its id.
+
+        An outage that lasts until the deadline ends the iteration. Other errors are raised, and the caller may
+        continue.
+        """
         # The coordinator is zkcoord's object for one client. Its `client` is the kazoo client.
         coordinator = Coordinator.of(self._client)
         watcher = _watchers.setdefault(coordinator.client, _Watcher())
         coordinator.client.add_listener(self._on_connection_state)
-        if self._session != coordinator.session_id:  # the session has ended between two iterations
+        if self._session != coordinator.session_id:
             self._on_connection_state(KazooState.LOST)
         try:
             while True:
                 wake = OneShotEvent()
                 self._wake = wake
-                if self._is_closed:  # checked only now, so that no `close` is missed
+                if self._is_closed:
                     break
                 watcher.add(self)
                 self._watching = os.getpid(), coordinator.client, watcher
@@ -148,8 +162,8 @@ class Follower:
                         self._last_state = state
                         return None if state is None else self._current_value()
                 except ZkCoordError as error:
-                    # After a refused login, `read_all` expires the deadline in order to give up at once. Restore
-                    # it, since the caller may continue to iterate.
+                    # After a refused login, `read_all` expires the deadline in order to give up at once. Restore it
+                    # for the next call.
                     if isinstance(error, LoginRefusedError):
                         deadline.at = ends_at
                     elif isinstance(error, ConnectionLostError) and deadline.is_over:
@@ -159,7 +173,6 @@ class Follower:
                 wake.wait_until(deadline.within(_REREAD_INTERVAL_S).at)
                 if deadline.is_over:
                     break
-                # No event has come for a while. Read again, in case a watch was lost.
                 if not self._changed_paths:
                     self._stale.add(self.path)
         finally:
@@ -222,13 +235,21 @@ class Follower:
                 self._stale.add(path)
 
     def _read_stale(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
-        """Read the stale znodes again, with watches. After an error, they stay stale."""
+        """
+        Read the stale znodes again, with watches, until none is left. After an error, they stay stale.
+
+        A list of children can make further znodes stale, so a tree is read from the top down. `what` decides the
+        reads:
+
+        - "value": the data of each stale znode.
+        - "children": the children of the followed znode.
+        - "values": the children of the followed znode, and the data of each child.
+        - "tree": the data and the children of each znode.
+        """
         while self._stale:
             # The znode itself comes first, and alone: unlike its children, it has to be readable.
             is_root = self.path in self._stale
             batch = [self.path] if is_root else list(islice(self._stale, _MAX_PARALLEL_READS))
-            # Read the data of each znode whose value is yielded. List the children of each znode in a tree, and
-            # else only those of the znode itself, unless only its value is followed.
             methods: list[partial[IAsyncResult[Any]]] = []
             if self._what in ("value", "tree") or (self._what == "values" and not is_root):
                 methods.append(partial(KazooClient.get_async, watch=watcher))
@@ -322,9 +343,15 @@ class HeadFollower(Follower):
 
     def _read_stale(self, coordinator: Coordinator, deadline: Deadline, watcher: _Watcher) -> None:
         """
-        Read the stale znodes again. If the head has gone, find and watch the new head, or else watch the children.
+        Read the stale znodes again, and make sure that a watch will report the next change of the head.
+
+        1. Read the directory and the known head, if they are stale. If that head still exists, its watch suffices.
+        2. Otherwise list the children without a watch, and read the new head with one. Changes of the other
+           children then cause no events.
+        3. If there is no head, or it has just left, or its ACL allows no watch, list again, and watch the children.
         """
-        if self.path in self._stale:  # perhaps the periodic read, which makes up for a lost watch
+        # The periodic read marks only the directory as stale, but it may be the head's watch that was lost.
+        if self.path in self._stale:
             self._stale.update(self._nodes)
         head = self._head or ""
         old_head_node = self._nodes.get(head)
@@ -337,12 +364,11 @@ class HeadFollower(Follower):
             self._forget(head)  # in a new directory, a waiter can have the name of the former head
         if self.path not in self._nodes or self._head in self._nodes:
             return
-        # List without a watch first: if the head itself can be watched, the other children do not matter.
         self._head = self._find_head(coordinator, deadline, None)
         if self._head is not None:
             self._stale.add(self._head)
             super()._read_stale(coordinator, deadline, watcher)
-        if self._head not in self._nodes:  # There is none, it has just left, or its ACL allows no watch.
+        if self._head not in self._nodes:
             self._head = self._find_head(coordinator, deadline, watcher)
 
     def _find_head(
