@@ -27,6 +27,11 @@ _SQLALCHEMY = "tests/stores/sql/test_session_keeping.py"
 _FAILED = "tests/stores/sql/test_failed_{}.py".format
 _LATE_IMPORT = "tests/stores/sql/test_late_import.py"
 _WORKERS = "tests/celery/test_workers.py"
+_KINDS = "tests/celery/test_kinds.py"
+_ROUTES = "tests/celery/test_routes.py"
+_RUNS = "tests/celery/test_runs.py"
+_REVOKES = "tests/celery/test_revokes.py"
+_CONFIRMS = "tests/celery/test_confirms.py"
 _SIGNALS = "tests/cli/run/test_stop_signals.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
@@ -158,6 +163,9 @@ ELSEWHERE = {
         "tests/recipes/jobs/test_failed_polls.py",
         "test",
     ),
+    "timer: a rival ignores heartbeats": (_EDITS, "log_names_both"),
+    "timer: a restart counts as a deployment": (_EDITS, "yields_to_an_operator"),
+    "timer: an edit catches up any time": (_EDITS, "during_a_rollback"),
     "timer: hung calls pile up": ("tests/recipes/jobs/test_hung_and_crowded.py", "few_threads"),
     "job: a quoted TZ moves a job that is stored in UTC": (
         "tests/recipes/jobs/test_zones.py",
@@ -272,12 +280,41 @@ ELSEWHERE = {
     "refresh: criteria are dropped": ("tests/lock/test_session_rows.py", "loaded_at_once"),
     "words: a backslash ends no string": ("tests/lock/test_writes.py", "doubt"),
     "words: a script's strings are skipped": ("tests/lock/test_writes.py", "doubt"),
-    "unique: the sender notes no kind": ("tests/celery/test_kinds.py", "two_kinds"),
-    "unique: the routes of a call's own router are usual": ("tests/celery/test_routes.py", "own_router"),
+    "unique: the sender notes no kind": (_KINDS, "two_kinds"),
+    "unique: the routes of a call's own router are usual": (_ROUTES, "own_router"),
     "unique: a call that clears the task's route is a plain one": (
-        "tests/celery/test_routes.py",
+        _ROUTES,
         "without_its_own",
     ),
+    "unique: a run serves a fixed time": (_KINDS, "without_eta"),
+    "unique: another kind passes a pause": (_KINDS, "a_pause"),
+    "unique: priority 0 is none": (_ROUTES, "test"),
+    "unique: the usual route is another kind": (_ROUTES, "test"),
+    "unique: each route is usual": (_ROUTES, "test"),
+    "unique: a static route comes before the task's own": (_ROUTES, "test"),
+    "unique: a router function is skipped": (_ROUTES, "test"),
+    "unique: each router is Celery's": (_ROUTES, "test"),
+    "unique: a route with an exchange has the default queue": (_ROUTES, "test"),
+    "unique: a renewal undoes an unreserve": (_RUNS, "unreserve"),
+    "unique: a renewal cuts a retry's place": (_RUNS, "no_renewal_cuts"),
+    "unique: a late renewal outlives its run": (_RUNS, "leaves_none"),
+    "unique: an error ends the renewals": (_RUNS, "unexpected_error"),
+    "unique: a run is not renewed": (_RUNS, "keeps_its_place"),
+    "unique: a thread outlives its run": (_RUNS, "has_a_thread"),
+    "unique: a release gives up in an outage": (_RUNS, "release"),
+    "unique: a retry loses its place": (_RUNS, "a_retry"),
+    "unique: a requeued task loses its place": (_RUNS, "requeued"),
+    "unique: a run's last seconds are no run": (_REVOKES, "test"),
+    "unique: each short place is a run's": (_REVOKES, "test"),
+    "unique: each place without a kind is a run's": (_REVOKES, "test"),
+    "unique: a revoke is not noted": (_REVOKES, "test"),
+    "unique: RabbitMQ needs no confirms": (_CONFIRMS, "test"),
+    "unique: a callback needs confirms": (_CONFIRMS, "test"),
+    "unique: a retry needs confirms": (_CONFIRMS, "test"),
+    "unique: a chord's body needs confirms": (_CONFIRMS, "test"),
+    "unique: each broker needs confirms": (_CONFIRMS, "test"),
+    "unique: confirms must be on": (_CONFIRMS, "test"),
+    "unique: a worker is silent about confirms": (_CONFIRMS, "test"),
     "unique: a killed task keeps its place": (_WORKERS, "redis-end-die"),
     "unreserve: a start is freed": ("tests/recipes/rate_limit/test_commands.py", "no_start and redis"),
     "unreserve: a pause is freed": ("tests/recipes/reservation/test_commands.py", "no_pause"),
