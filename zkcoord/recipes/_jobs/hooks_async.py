@@ -52,7 +52,8 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
     """
     Call `hook` with `end`, and wait up to `timeout_s` seconds for it. An error or a timeout is logged.
 
-    A plain function runs in a new thread, which is left behind after the timeout.
+    A plain function may block, and cannot be interrupted. So it runs in a new thread, which is left behind after
+    the timeout. If the hook's result is something that has yet to be run, that is run too, within the same timeout.
     """
     deadline = clock.deadline_in(timeout_s)
     has_returned = OneShotEvent()
@@ -74,11 +75,13 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
 
     try:
         if ASYNC and inspect.iscoroutinefunction(hook):
+            # This call only creates the coroutine, so it needs no thread. The coroutine is awaited below.
             call()
         else:
             context = copy_context()
             if not ASYNC:
-                # If the hook stops its scheduler, that stop must not wait for this thread, which waits for the hook.
+                # The hook may stop its job's scheduler, which waits for its threads. By this variable, it knows not
+                # to wait for the current one, which waits for the hook.
                 context.run(hook_caller.set, current())
             name = f"zkcoord-on-end {end.path}"
             # Under gevent, the mark makes the new thread stop in a forked child, and pass on a signal's exception.

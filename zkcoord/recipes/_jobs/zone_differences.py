@@ -50,7 +50,8 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
     """
     Return the slot to use in place of `slot`, if a host with another reading has reached its time first.
 
-    Return None if `slot` keeps its own name. The cases are those at the top of this file.
+    Return None if `slot` keeps its own name. The cases are those at the top of this file. A job asks this when it is
+    started, and again before it begins the run, since another host may have changed the plan meanwhile.
     """
     plan = history.plan
     begun_slot_names = {run.slot for run in history.runs}
@@ -92,10 +93,12 @@ def equivalent_slot(slot: Slot, history: JobHistory) -> Slot | None:
 
 def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     """
-    Return the plan to store with a run of a slot.
+    Return the plan to store with a run of a slot. That is the slot's own plan, with two corrections:
 
-    A moment that both readings plan counts for the clock that is ahead, whichever host runs it. Otherwise the host that
-    is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
+    - A moment that both readings plan counts for the clock that is ahead, whichever host runs it. So if the stored
+      plan's host is ahead, the new plan keeps its offset, and expects the next run by its reading. Otherwise the host
+      that is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
+    - The stored name of the zone stays if other hosts would misread or refuse ours.
     """
     plan = slot.plan
     if plan is None or history.plan is None or plan.slot != slot.name:
@@ -104,14 +107,14 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     if other_timetable is not None and ahead_s > 0:
         last, following = other_timetable.planned_times_around(slot.due)
         if last == slot.due:
-            # `gap_s` is the time from `due` to our next slot. Expect the next run by the other reading instead, and
-            # move `overdue_at`, when that run counts as missed, with it.
+            # `gap_s` is the time from `due` to our next slot. `overdue_at`, when the next run counts as missed, moves
+            # with that run.
             shift_s = following - (slot.due + slot.gap_s)
             next_at = plan.next_at + shift_s
             overdue_at = plan.overdue_at + shift_s
             plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_timetable.offset_s)
-    # Keep the stored name of the zone in two cases. Hosts with zkcoord 1.5.4 and a mounted /etc/localtime refuse "UTC"
-    # in place of "Etc/UTC".
+    # With a mounted /etc/localtime, these names differ. Such a host with zkcoord 1.5.4, which may still run this job,
+    # would refuse a plan that says "UTC" in place of its "Etc/UTC".
     if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):
         plan = replace(plan, zone="Etc/UTC")
     # Our zone has a name of UTC, but a mount has given it the offsets of the stored zone. Hosts without the mount would
@@ -125,7 +128,9 @@ def _other_reading(slot: Slot, history: JobHistory) -> tuple[Timetable, float] |
     """
     Return the schedule as the host of the job's plan reads it, and by how many seconds that host's clock is ahead.
 
-    Return None if the readings agree, cannot be compared, or make no difference to the slot's name.
+    Return None if the readings agree, cannot be compared, or make no difference to the slot's name. They can be
+    compared only if both plans name the same zone, and both offsets are known. An old plan has none stored; its offset
+    is then inferred from its `due`, which works only if it was made by the same schedule.
     """
     own_plan = slot.plan
     plan = history.plan

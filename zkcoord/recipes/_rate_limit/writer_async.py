@@ -1,11 +1,13 @@
 """
 The writer of a rate limit: it reads and writes the store for all calls of one process, or of one event loop.
 
-A *window* is one limit, such as 100 a minute. The stored *rate record* has the recent starts of all processes, and
-a *claim* for each process that waits, for which the others leave room. A *booking* is a start time that is stored
-for one call. Other records are a *pause*, which delays all new starts, and a *quiet request*, by which a slow
-writer asks the others not to write for a moment. The records are stored like those of a *reservation*, the recipe
-that gives a limited number of places to names, and are read and written through the same kind of store.
+A *call* waits for permission to make one rate-limited request, and its *start* is the time at which it may. A
+*window* is one limit, such as 100 a minute. The stored *rate record* has the recent starts of all processes, and a
+*claim* for each process that waits, for which the others leave room. A *booking* is a start that is stored for one
+call. A call that is much too late for its start would not be counted at its true time, so it asks for a new one.
+Other records are a *pause*, which delays all new starts, and a *quiet request*, by which a slow writer asks the
+others not to write for a moment. The records are stored like those of a *reservation*, the recipe that gives a
+limited number of places to names, and are read and written through the same kind of store.
 
 The writer works in *rounds*. A round reads the records, lets a `Plan` decide which calls start when, and stores the
 plan with at most one compare-and-set. Only then does it notify the calls. A writer that loses the race for that
@@ -86,14 +88,15 @@ class AsyncWriter(AsyncSharedWorker):
         self.reply_timeout_s = max(_MIN_REPLY_TIMEOUT_S, store.request_timeout_s)
         self._store = store
         self._path = path
-        # The name in this writer's claim. The next writer has the same name, and so replaces the claim.
+        # The name in this writer's claim. A later writer for the same calls has the same name, and so replaces the
+        # claim.
         self._owner = f"{_PROCESS_TAG}-{hash(self._key) % 2**32:08x}"
         # From the last plan: the server's time since which this process has waited for a start.
         self._waiting_since_ms: int | None = None
         # From the last plan: the windows for which a call waits. New calls with the same windows queue behind it.
         self._queued_windows: set[tuple[WindowRule, ...]] = set()
         self._failed_rounds = 0  # rounds in a row to which the store has not replied
-        self._lost_races = 0  # rounds in a row in which another process came first
+        self._lost_races = 0  # rounds in a row in which another process came first, at the write or the lock
         self._request_quiet_at = inf  # a race that is lost after this time leads to a quiet request
 
     def announce(self, call: Call) -> None:
@@ -137,10 +140,18 @@ class AsyncWriter(AsyncSharedWorker):
 
     async def _run_round(self, calls: list[Call]) -> None:
         """
-        Read the records, plan and write, and give calls their outcomes. Then sleep until the next round is due.
+        Run one round for `calls`, and sleep until the next is due.
 
-        The round ends early if it must first create the rate record, another writer requests quiet, or the write
-        loses its race.
+        1. Read the records. End early if the rate record must first be created, or another writer requests quiet.
+        2. Plan a start for each call that has room before its timeout.
+        3. Write the plan, if it changes anything. End early if another process has written since the read.
+        4. Give the booked calls their bookings, and refuse the others whose timeout has passed. The rest stay
+           queued.
+
+        Starts are stored as delays from the write, which the server dates by its own clock. On our clock, that time
+        is only known roughly, so a `Booking` has two times. The call may start at the delay after the reply, which
+        cannot be too early. Its lateness counts from the delay after `expected_at`, the best estimate of the
+        write's time.
         """
         began_at = clock.now()
         # The purpose "renew" reads the records and the server's time. Unlike "take", it does not check whether the
@@ -158,6 +169,7 @@ class AsyncWriter(AsyncSharedWorker):
             self._request_quiet_at = inf  # if all writers are slow, they must not all request quiet
             await _sleep_async(read_at + min(quiet_request.remaining or 0.0, MAX_SLEEP_S))
             return
+        # Deletes lengthen the time between the read and the write, so skip them while races are being lost.
         if not self._lost_races:
             await self._delete_expired(records_snapshot, snapshot.path)
 
@@ -171,8 +183,8 @@ class AsyncWriter(AsyncSharedWorker):
                 start_ms = plan.book(call.needs, latest_ms=max(0.0, call.deadline_at - planned_at) * 1000)
                 if start_ms is not None:
                     start_ms_by_call[call] = start_ms
-        # Starts are stored as delays from the write. So `advance` moves all of them earlier by the time that
-        # planning has taken, as far as the first start allows, and returns by how much.
+        # Planning has used up part of the delays. `advance` moves all starts earlier by that time, as far as the
+        # first start allows, and returns by how much.
         moved_ms = plan.advance(int((clock.now() - read_at) * 1000))
 
         data = plan.data()  # None if nothing needs to be written
@@ -188,14 +200,13 @@ class AsyncWriter(AsyncSharedWorker):
         self._queued_windows = plan.queued_windows
         self._record_reply(calls, "")
 
-        # Stored starts count from the write, so estimate its time. A write that takes as long as the read is not
-        # late.
+        # A write that takes as long as the read is not late. Ask the server for the time of one that took much
+        # longer.
         expected_at = min(replied_at, sent_at + read_at - began_at)
         if data and start_ms_by_call and replied_at - expected_at > _SLOW_WRITE_S:
             expected_at = min(replied_at, max(expected_at, await self._time_of_write(data)))
         for call, start_ms in start_ms_by_call.items():
             delay_s = (start_ms - moved_ms) / 1000
-            # The call may start at the first of these times, and its lateness counts from the second.
             booking = Booking(call.needs, replied_at + delay_s, expected_at + delay_s)
             if not self._finish(call, booking):
                 self.reassign_booking(booking)
@@ -214,8 +225,8 @@ class AsyncWriter(AsyncSharedWorker):
         Return the time, by `clock.now`, at which the server has dated the slow write of `data`.
 
         A write that has waited at the server, as for a busy SQLite file, is dated late, so its starts are still
-        fresh. Return ``-inf`` if the record has changed since, if its time is in the future, or if a pause may have
-        begun during the write.
+        fresh. Return ``-inf``, which keeps the earlier estimate, if the record has changed since, if its time is in
+        the future, or if a pause may have begun during the write. Calls that are then too late ask for new starts.
         """
         sent_at = clock.now()
         records_snapshot = await self._store.read_records("renew", self._request_deadline())
@@ -235,6 +246,8 @@ class AsyncWriter(AsyncSharedWorker):
         """
         Record in each call that the store has replied. `blocked_reason` says why the round booked nothing, or is
         "".
+
+        A call that gets no outcome in time uses this to tell contention from an outage, and so to choose its error.
         """
         replied_at = clock.now()
         for call in calls:
@@ -294,18 +307,22 @@ class AsyncWriter(AsyncSharedWorker):
         log_contention(self._path, self._lost_races)
 
     async def _delete_expired(self, records_snapshot: RecordsSnapshot, rate_record_path: str) -> None:
-        """Delete some expired pauses, quiet requests and starts of release 2.3.0."""
+        """
+        Delete some expired records: pauses, quiet requests, and those that release 2.3.0 stores, one for each
+        start.
+        """
         for path in islice(records_snapshot.expired().keys() - {rate_record_path}, _MAX_DELETES):
             await self._store.remove(path, records_snapshot.records[path], self._request_deadline())
 
     async def _create_record(self, calls: list[Call]) -> None:
         """
-        Add an empty rate record, unless another process does so first.
+        Add an empty rate record, unless another process does so first. The next round then books the calls.
 
         It is added as a reservation adds its records: under the lock in which a reservation's callers queue, and
-        named after that lock's token. The lock excludes a caller of release 2.3.0 that has counted and not yet
-        written. The new name matters on ZooKeeper, where a record that is created again has its first version
-        again: a late write could match that.
+        named after that lock's fencing token. A caller of release 2.3.0 holds that lock while it counts the records
+        of recent starts and adds its own, so the rate record cannot appear between those two steps. The token gives
+        each rate record a new name. That matters on ZooKeeper, where a record that is created again has its first
+        version again: a late write could match that.
         """
         # Now and then, this deletes the expired records of nearby paths. The shortest timeout limits its time.
         await sweep_sometimes_async(self._store, min(call.timeout_s for call in calls))

@@ -45,14 +45,21 @@ class StatementTracker:
     """
     The statements of one transaction on one connection, for as long as the transaction is tracked.
 
+    The transaction calls `attribute_to` with the program's current locks, and the wrappers then pass each statement to
+    `run`. If the tracking begins only after a statement has run, that one goes straight to `record_result`. When the
+    program releases a lock, the transaction asks `has_written` whether to keep it. Before it ends, it calls
+    `restore_waits`.
+
     Args:
         transaction: zkcoord's object for the transaction, which knows the locks that it keeps.
         idle_monitor: notices when the program has abandoned the transaction.
         sees_reads: whether the tracking begins before the first write, as the check for stale reads needs.
 
     Attributes:
-        first_write_at: when the first write under a lock ended; infinite until then.
-        may_block_others: whether a query has locked rows, or an error has left the transaction unusable.
+        first_write_at: when the first write under a lock ended; infinite until then. On SQLite, such a write keeps all
+            other clients out of the file, which matters if the lock expires later.
+        may_block_others: whether a query has locked rows, or an error has left the transaction unusable. A failed job's
+            transaction may then need a rollback although it has no writes.
         stale_read_check: refuses writes that rest on an old snapshot of MySQL; None if that is not checked.
     """
 
@@ -96,7 +103,11 @@ class StatementTracker:
         )
 
     def savepoints(self) -> list[object]:
-        """Return the savepoints whose beginning was seen, and whose release was not."""
+        """
+        Return the savepoints whose beginning was seen, and whose release was not.
+
+        They are noted with a lock that is found lost. The commit then fails, unless one of them is rolled back.
+        """
         return list(self._savepoints.values())
 
     def run(self, statement: object, execute: Callable[[], Any]) -> Any:
@@ -124,6 +135,13 @@ class StatementTracker:
         """
         Record what a statement has done, judging by its result. None means that it has failed.
 
+        - A new savepoint remembers the writes so far, and a rollback to it returns to them. The end of the whole
+          transaction names no savepoint, and so gets `UNTRACKED_SAVEPOINT`, which has no writes.
+        - A read is noted if it locks rows, and is reported to the check for stale reads.
+        - A write that has left no transaction open, as with autocommit or MySQL's DDL, has committed all earlier writes
+          too. So none waits for the commit.
+        - Any other write under a lock is recorded, unless it has matched no rows, and so has nothing to protect.
+
         Raises `ConfigError` if it was a write that may rest on MySQL's rows from before its lock.
         """
         # After a failed statement, the transaction is unusable if the connection is lost, and always on PostgreSQL.
@@ -140,8 +158,6 @@ class StatementTracker:
         elif verb == "release":
             self._savepoints.pop(savepoint_name, None)
         elif verb in ("rollback", "commit"):
-            # Return to the writes from before the savepoint. The end of the whole transaction names no savepoint, and
-            # gets `UNTRACKED_SAVEPOINT`, which has no writes.
             savepoint = self._savepoints.get(savepoint_name, UNTRACKED_SAVEPOINT)
             self._last_write_by_request = savepoint.wrote
             if verb == "rollback":
@@ -156,8 +172,6 @@ class StatementTracker:
             # A read outside a lock counts too, since the program may acquire a kept lock again.
             if stale_check and (self._acquire_id or self.transaction.kept_locks):
                 stale_check.record_read(verb, sql)
-        # The write has left no transaction open, as with autocommit or MySQL's DDL. So all earlier writes are committed
-        # too.
         elif is_committed(self._connection, verb, sql, result):
             self._last_write_by_request = {}
             if stale_check:
@@ -169,7 +183,9 @@ class StatementTracker:
 
     def _record_write(self, acquire_id: AcquireId) -> None:
         """
-        Record a write for the request of `acquire_id` and the outer requests. Forget the requests that hold no lock.
+        Record a write for the request of `acquire_id`, and for the outer requests, whose locks cover it too.
+
+        Forget the requests that hold no lock: they have none left to release, and so to keep.
         """
         self.first_write_at = min(self.first_write_at, clock.now())
         self._last_write_by_request = {

@@ -151,7 +151,9 @@ class Contender:
         self.first_position: int | None = None
         self.head: str | None = None
         # A `PathQueue` also keeps the acquire's member there (`node`), and the `decision` by the last list of its
-        # children. That decision is None while a list is on its way.
+        # children: `Granted`, `Blocked`, `MemberMissing` or `Conflict` (children that other clients would sort
+        # differently). It is None while a list is on its way. Replies come in the order of the queues, so a search for
+        # a queue that still lacks one runs backwards: from the front, it would pass all earlier queues for each reply.
         self._queues = [PathQueue(directory, rule) for directory, rule in queues]
         self._new_uuid = new_uuid
         self._is_try = is_try
@@ -309,9 +311,12 @@ class Contender:
 
     def _resume_wait(self) -> list[m.Command]:
         """
-        After a reconnect, check that the own members still exist, and set the watches again, since all are gone.
+        Go on after a reconnect of the same session, which has ended all watches and voided all open requests.
 
-        If watches alone cannot restore the wait, as when a decision is missing, list the queues again.
+        - A waiter that had all its replies keeps its decisions. It checks that its own members still exist, and sets
+          the same watches again. The reply to each `Watch` shows whether that member has gone meanwhile.
+        - Any other acquire lists the queues again: one that lacks a decision or a stat, one that watches nothing, as in
+          CONFIRMING, and the first waiter of a chain, whose watch on the children only a list can set.
         """
         stat_reads = [m.ReadOwnStat(index, queue.member_name) for index, queue in enumerate(self._queues)]
         is_decided = all(queue.decision and queue.has_stat for queue in self._queues)
@@ -324,14 +329,18 @@ class Contender:
     # --- replies
 
     def _created(self, event: m.Created) -> list[m.Command]:
-        """Record the members that a create has made, and request the stats and lists that are still missing."""
+        """
+        Record the members that a create has made, and request the stats and lists that are still missing.
+
+        A single queue's list was sent with the create, and the reply usually has the stat, so nothing is missing.
+        Several queues are joined by a transaction, whose reply has no stats, and are listed only now.
+        """
         if event.prefix != self._prefix or self.phase not in (Phase.CREATING, Phase.RECOVERING):
             return []
         for index, queue in enumerate(self._queues):
             queue.node = event.nodes[index]
         join_failure = self._join()
-        # `czxid` is part of the stat, and 0 if the reply has none. A single queue with its stat lacks nothing, since
-        # its list is on its way. `join_failure` is then empty.
+        # A `czxid` of 0 means that the reply has no stat. Without a failure, `join_failure` is an empty list.
         if join_failure or (len(self._queues) == 1 and event.nodes[0].czxid):
             return join_failure
         stat_reads = [
@@ -339,15 +348,14 @@ class Contender:
             for index, queue in enumerate(self._queues)
             if not queue.has_stat
         ]
-        # The list of a single queue was sent with the create.
         return [*stat_reads] if len(self._queues) == 1 else [*stat_reads, *self._list_all()]
 
     def _join(self) -> list[m.Command]:
         """
         Enter the phase QUEUED, and return no commands, if all new members are usable.
 
-        Otherwise return the commands that end the acquire, if a member's number is too high, or that restart
-        it, if a member belongs to an old session.
+        Otherwise return the commands that end the acquire, if a member's number shows that ZooKeeper's counter for the
+        directory is running out, or that restart it, if a member belongs to an old session and will vanish with it.
         """
         for queue in self._queues:
             exhausted = queue.exhausted_outcome()
@@ -373,9 +381,14 @@ class Contender:
 
     def _listed(self, event: m.ChildrenListed) -> list[m.Command]:
         """
-        Handle the list of one queue's children. In the phase QUEUED, decide by it whether the member is granted.
+        Handle the list of one queue's children. In the phase QUEUED, decide by it whether the member is granted:
 
-        For a semaphore, first check the limit that was read with the list, or have it stored if there is none.
+        1. End if the paired node is gone.
+        2. A semaphore's list comes with the stored limit, which the decision needs. If none is stored, `RecordLimit`
+           stores the caller's, and leads to another list. End if the limit is unusable: neither stored nor given, not
+           the caller's, or below the weight.
+        3. Decide for this queue. `_advance` acts once all queues have a decision.
+        4. If a semaphore's member is granted, notify the member behind it, in case that one thinks that it still waits.
         """
         if event.prefix != self._prefix:
             return []
@@ -392,7 +405,7 @@ class Contender:
         if queue.rule.weight:
             if queue.member_name not in children:
                 return self._restart()  # the directory may have been deleted, too, and the limit with it
-            # The limit has shrunk: holders may look like waiters now.
+            # Under a smaller limit, holders may look like waiters. They have been granted, so they will not notify.
             if (event.limit or 0) < (queue.limit or 0):
                 self._watch_plan.non_notifying_members |= {name for _, name in self._watching}
             # Only a list that has set a watch on the children can keep `has_watch` true.
@@ -403,15 +416,12 @@ class Contender:
                 if conflicts:  # it is the directory of another lock: write nothing there
                     return self._end(m.Conflicted(queue.directory, conflicts))
                 return [m.RecordLimit(self._prefix, event.queue_index, queue.rule.limit)]
-            # This is an outcome if the stored limit is missing, is not the caller's, or is below the weight.
             bad_limit = queue.bad_limit_outcome(event.limit)
             if bad_limit:
                 return self._end(bad_limit)
-        # The result is `Granted`, `Blocked`, `MemberMissing` or `Conflict`. The last argument says that the member is a
-        # paired read member.
+        # The last argument says that the member is a paired read member.
         queue.decision = queue.decide(children, self._paired_node, bool(self._paired_sequence))
-        # Only a semaphore has a limit. Its granted member notifies if a member behind may think that it still waits.
-        # The last argument of that check says whether this member has had to wait.
+        # Only a semaphore has a limit. `first_position` is true if this member has had to wait.
         has_permits = queue.limit is not None and isinstance(queue.decision, Granted)
         if has_permits and must_notify_successor(
             children, queue.member_name, queue.limit or 0, bool(self.first_position)
@@ -422,8 +432,15 @@ class Contender:
     def _listed_before_create(
         self, queue: PathQueue, children: Sequence[str], limit: int | None
     ) -> list[m.Command]:
-        """Handle a list in the phase LISTING_FIRST. Once all queues are listed, create the members or end as busy."""
-        # `is_busy` says that the oldest member, which is a holder, blocks a new member of this rule.
+        """
+        Handle a list in the phase LISTING_FIRST, which saves a try that would fail from creating members.
+
+        - A repeated try ends at once if the oldest member, which is a holder, blocks it (`is_busy`).
+        - A heavy try waits for the lists of all queues, and ends as busy if the holders of any queue block it. The
+          owner's paired node does not count as such a holder.
+
+        Otherwise the members are created, and the next lists decide as usual.
+        """
         if self._is_repeated and is_busy(children, queue.rule):
             return self._end(m.Busy())
         if (paired := self._paired_node) is not None:
@@ -442,7 +459,8 @@ class Contender:
             return self._create()
         first_blocked = blocked_by_index[min(blocked_by_index)]
         self._record_position(first_blocked.position, first_blocked.head)
-        # A holder with ``linger=`` keeps an unused lock until it learns that another client wants it.
+        # A holder with ``linger=`` keeps an unused lock until it learns that another client wants it. This try has
+        # created no member to show that, so `TriggerWatches` fires the holder's watch on the children.
         return [
             *(m.TriggerWatches(index) for index, blocked in blocked_by_index.items() if _may_linger(blocked)),
             *self._end(m.Busy()),
@@ -470,7 +488,15 @@ class Contender:
         return [*commands, m.ReadOwnStat(index, oldest)]
 
     def _own_stat_read(self, event: m.OwnStatRead) -> list[m.Command]:
-        """Handle the stat of an own member. Restart if the member is gone, or belongs to an old session."""
+        """
+        Handle the stat of an own member. Restart if the member is gone, or belongs to an old session.
+
+        The stat was read for one of three purposes:
+
+        - RECOVERING has found the member by its name. Once all queues have theirs, join and list them.
+        - The member's stat is missing, after a transaction or `_read_other_stats`, and `_advance` waits for it.
+        - `_resume_wait` only checks that the member still exists, so nothing follows.
+        """
         queue = self._queues[event.queue_index]
         if self.phase is Phase.RECOVERING:
             if not event.name.startswith(queue.prefix):
@@ -487,7 +513,7 @@ class Contender:
             return self._restart()
         if queue.has_stat:
             return []
-        queue.node = event.node  # now with its stat, which the reply to a transaction does not have
+        queue.node = event.node
         return self._advance()
 
     def _watched(self, event: m.WatchReply) -> list[m.Command]:
@@ -519,7 +545,8 @@ class Contender:
         """
         Handle the end of the watched member `name` in the queue `index`; with an empty name, a new limit.
 
-        This usually lists the queue again. `was_held` says that the deleted member is known to have been a holder.
+        This usually lists the queue again. With `is_next`, it grants without a list if the member was the only one
+        ahead, or if `was_held` says that it is known to have been a holder, which had none ahead of it.
         """
         if (index, name) not in self._watching:
             return []
@@ -542,9 +569,10 @@ class Contender:
 
     def _read_other_stats(self, index: int) -> list[m.Command]:
         """
-        Read the stats of the own members in all queues except `index`, since those were last listed some time ago.
+        Check that a multi-lock's members in all queues except `index` still exist, by reading their stats.
 
-        The known stats are dropped, so that `_advance` waits for the replies.
+        Those queues keep their decisions from some time ago, and a grant must not rest on a member that was deleted
+        since. The known stats are dropped, so that `_advance` waits for the replies.
         """
         stat_reads: list[m.Command] = []
         for other_index, queue in enumerate(self._queues):
@@ -585,7 +613,8 @@ class Contender:
         """
         Record that the member `name` will send no further notification. List again if this waiter relied on it.
 
-        The member has notified already, which `has_notified` says, or it is gone, or it never notifies.
+        The member has notified already, which `has_notified` says, or it is gone, or it never notifies. The new list
+        either grants, or lets `_wait_for_permits` choose watches that do not rely on that member.
         """
         blocked = self._watch_plan.decision
         self._watch_plan.non_notifying_members |= {name}
@@ -613,7 +642,6 @@ class Contender:
 
         If all are `Granted`, remove the watches, and have the session's deadline confirmed.
         """
-        # Replies come in the order of the queues. A search from the front would pass all earlier queues for each reply.
         for queue in reversed(self._queues):
             if queue.decision is None or not queue.has_stat:
                 return []

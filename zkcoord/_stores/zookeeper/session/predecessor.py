@@ -84,19 +84,26 @@ class PredecessorWatcher:
         if name != self._contender.head or not (process := describe_process(data)):
             return ""
         path, rule = self._queue_requests.spec.queues[self._nearest_queue_index]
-        # A member that waits for members of its own kind is no reader, so the oldest member that blocks it is a holder.
+        # A rule's `marker` is the part of a member's name that shows its kind, and `blockers` are the kinds that it
+        # waits for. A member that waits for its own kind is no reader, so the oldest member that blocks it is a holder.
         if rule.marker in rule.blockers:
             return f"{path} is held by {process}"
         return f"{path} is held or awaited by a writer: {process}"  # it may wait for other readers
 
     def watch(self, queue_index: int, name: str) -> list[Request]:
-        """Return the requests that read and watch a member, or with an empty name the directory."""
+        """
+        Return the requests that read and watch a member, or with an empty name the directory.
+
+        The acquire calls this for each `Watch` command of its `Contender`, and sends the requests. The reply goes to
+        `_on_watch_reply`, and a later change of the znode becomes a `WatchFired`.
+        """
         path = self._queue_requests.path_of(queue_index, name)
         callbacks = self._queue_requests.watch_callbacks
 
         def on_event(kind: int, _: object, __: object) -> m.Event:
             predecessor = self._local_predecessor
-            # The last field says that the member is known to have been a holder: `members` has only granted members.
+            # The last field says that the member is known to have been a holder, since `members` has only granted
+            # members. When a holder goes, the `Contender` may grant the lock without another list.
             return m.WatchFired(
                 queue_index,
                 name,
@@ -146,8 +153,17 @@ class PredecessorWatcher:
         """
         Return the event for the reply to a read of the predecessor, or of the directory if `name` is empty.
 
-        That is usually `WatchReply`. This also checks for the waits that would never end: it stops the acquire, or has
-        the blocking member deleted. It returns None while a possible orphan is read a second time.
+        That is usually `WatchReply`, and the wait goes on. But if the predecessor exists, check for the four waits that
+        would never end:
+
+        1. It belongs to a task whose event loop this thread blocks: stop the acquire.
+        2. The owner holds this path through another client. That client may use other servers, so look for the hold's
+           member on ours; `_on_own_hold_read` stops the acquire if it is there.
+        3. A lost hold keeps its member until its code ends, and that code may be waiting for this acquire.
+           `stop_retaining_for_wait` has such a member deleted, at once or after a grace period.
+        4. It belongs to this session, but no acquire or hold knows it. It may have been released just now, so return
+           None and read it a second time. If it is still there, it is an orphan, which nobody would release. Have it
+           deleted if its data show that this process has created it; the watch then wakes the acquire.
         """
         queue_requests = self._queue_requests
         session = self._queue_requests.session
@@ -174,14 +190,12 @@ class PredecessorWatcher:
         if self._blocks_tasks():
             return self._stop_as_already_held(HELD_BY_TASK, name, node_data)
         hold = _hold_through_other_client(queue_requests, queue_index)
-        if hold is not None:  # the other client may use other servers, so check that these have the member
+        if hold is not None:
             on_own_hold_read = partial(self._on_own_hold_read, queue_index, hold)
             session.send_requests(
                 queue_requests.mailbox,
                 [(protocol.GET_DATA, protocol.pack_read(hold.members[0]), on_own_hold_read, None)],
             )
-        # A lost hold may keep its member until its code ends, and that code may be waiting for this acquire. This has
-        # such a member deleted, at once or after a grace period.
         stop_retaining_for_wait(queue_requests, queue_index, self.since)
         watch_reply = m.WatchReply(
             queue_index, name, True, will_not_notify=self._will_not_notify(node_data, data, offset)
@@ -189,10 +203,9 @@ class PredecessorWatcher:
         if owner_session != session.id or is_known_here(session, path):
             return watch_reply
         if self.suspected_orphan != path:
-            self.suspected_orphan = path  # it may have been released just now: read it a second time
+            self.suspected_orphan = path
             session.send_requests(queue_requests.mailbox, self.watch(queue_index, name))
             return None
-        # No acquire and no hold knows the member, so it would never be released.
         if identity.is_from_this_process(node_data):
             log.warning("acquire.orphan_ahead", path=path, member=identity.describe(name, node_data))
             # The session's background thread deletes the member. True says that the path is whole, not a prefix.
@@ -203,8 +216,9 @@ class PredecessorWatcher:
         """
         Return whether a semaphore's member will not wake the waiter behind it when it gets its permits.
 
-        That is so if its data lack the promise to do that, if it has been written before, or if it is older
-        than the current limit: it may then hold its permits already, by an earlier limit.
+        A member does that by writing its own data, which fires that waiter's watch, and promises it by a suffix of its
+        data. The waiter cannot rely on it if the promise is missing, if the member has been written before, or if it is
+        older than the current limit: it may then hold its permits already, by an earlier limit.
         """
         # Only a semaphore's rule has a weight: the number of permits to take.
         if not self._queue_requests.spec.rule.weight:
@@ -272,7 +286,8 @@ def _hold_through_other_client(queue_requests: QueueRequests, queue_index: int) 
             and directory.startswith(session.chroot)
         ):
             # A session finds a hold by path, marker and owner. A *marker* is the part of a member's name that shows its
-            # kind, such as reader or writer, and `peers` are the markers that can share this queue.
+            # kind, such as reader or writer, and `peers` are the markers that can share this queue. An idle hold was
+            # released by the program, and only lingers for its owner's next acquire.
             for marker in rule.peers:
                 hold = session.find(
                     (directory[len(session.chroot) :], marker, queue_requests.acquire.owner.key)
@@ -290,7 +305,8 @@ def is_known_here(session: ZkSession, path: str) -> bool:
     the connection was lost and its acquire still searches for it by name.
     """
     prefix = path[:-SEQUENCE_DIGITS]
-    # In this order: a member is added to the next table before it is removed from the one before.
+    # A member's life goes through these tables: running acquires, holds, pending deletes. Check them in this order,
+    # since another thread adds the member to the next table before it removes it from the one before.
     return any(
         prefix in other.state.pending_creates
         or path in other.state.holds
