@@ -1,15 +1,24 @@
 """
 The timer under `Scheduler` and ``zkcoord cron``: starts each job at the planned times of its schedule.
 
-Every host has a timer, and none leads: the job's lock and records decide which host does the work. A *slot*
-belongs to one planned time, and a *run* here is this host's part in a slot, in which it waits, works or
-retries. A *poll* reads the job's stored schedule, and may replace it with this timer's. The timer runs a job
-only while the two agree. To *catch up* is to run a slot whose time was missed. A run is *hung* if its
-function is still running well after ``max_hold``, and cannot be stopped.
+Every host has a timer, and none leads: the job's lock and records decide which host does the work. A *slot* belongs
+to one planned time, and a *run* here is this host's part in a slot, in which it waits, works or retries. To *catch
+up* is to run a slot whose time was missed. A run is *hung* if its function is still running well after
+``max_hold``, the job's time limit, and cannot be stopped.
 
-One task or thread, the *ticker*, sleeps until the next planned time of any job. It starts a *worker* task or
-thread for each run (`timer_jobs`) and each poll (`schedule_sync`), a few at a time (`pacing`). Only the
-ticker changes the state of the jobs. Workers post their results to it.
+The store has one schedule for each job, and hosts may disagree on it, as during a deployment. The timer runs a job
+only while the stored schedule is its own. A *poll* reads that schedule, and replaces it with this timer's if the
+hosts that had it are gone. A job is polled at the start, after the store has refused a run because of its schedule,
+at each planned time while it may not run, and whenever its last poll has asked for another.
+
+One task or thread, the *ticker*, sleeps until the next planned time of any job. It starts a *worker* task or thread
+for each run (`timer_jobs`) and each poll (`schedule_sync`). Only the ticker changes the state of the jobs. Workers
+post their results to it.
+
+Thousands of jobs may be due at once, so each *start* of a worker is first queued (``_queue_…``) in the *throttle*,
+and begun (``_begin_…``) when that admits it. The throttle admits only a few starts that still wait for their
+store's first reply. Its `mark_replied` makes room for the next, so it is also called for a start that has ended or
+was dropped.
 """
 
 import heapq
@@ -95,8 +104,6 @@ class AsyncJobTimer:
         self._stopped = OneShotEvent()
         self._wakeup = OneShotEvent()
         self._inbox: deque[Callable[[], None]] = deque()  # calls that workers have posted to the ticker
-        # The throttle admits only a few starts that still wait for their store's first reply. `mark_replied` makes
-        # room for the next one, so it is also called for a start that has ended or was dropped.
         self._throttle: StartThrottle[_AsyncPendingStart] = StartThrottle()
         self._polls: list[tuple[float, int, _AsyncJobState]] = []  # a heap, by `poll_at`
         self._poll_numbers = count()  # breaks ties in that heap
@@ -110,7 +117,7 @@ class AsyncJobTimer:
         self._has_warned = False
 
     def start(self) -> None:
-        """Import what the jobs' stores need, and start the ticker."""
+        """Import what the stores need, and start the ticker. A worker's import could stay locked in a forked child."""
         clients = [state.timer_job.job.client for state in self._states]
         for client in {id(client): client for client in clients}.values():
             with suppress(ZkCoordError):  # The job's first poll reports it.
@@ -140,7 +147,9 @@ class AsyncJobTimer:
         """
         Begin no more work, and wait up to `timeout` seconds for the work that has begun and is not hung.
 
-        Return whether all work has ended, so False after the timeout or if a call hangs.
+        Then wait briefly for the other workers, which are leaving the queues of their locks. One that waits for a
+        silent server is left behind; it begins no work. Return whether all work has ended, so False after the
+        timeout or if a call hangs.
         """
         deadline = clock.deadline_in(timeout)
         self.request_stop()
@@ -154,8 +163,6 @@ class AsyncJobTimer:
             await OneShotEvent().wait_until(clock.now() + STOP_POLL_S)
         if ASYNC:
             self.cancel()
-        # The other workers are leaving the queues of their locks. A worker that waits for a silent server is
-        # left behind; it begins no work.
         deadline = min(deadline, clock.now() + IDLE_WORKERS_TIMEOUT_S)
         while self._live_workers() and clock.now() < deadline:
             await OneShotEvent().wait_until(clock.now() + STOP_POLL_S / 10)
@@ -374,13 +381,16 @@ class AsyncJobTimer:
 
     def _begin_run(self, start: _AsyncPendingStart) -> None:
         """
-        Start the worker for the job's waiting slot, a retry first. With too many hung calls, skip the slot instead.
+        Start the worker for the job's waiting slot, a retry first. The throttle has just admitted `start`.
+
+        No worker starts in two cases. If a poll has found another schedule meanwhile, the start is dropped. With
+        too many hung calls, the slot is skipped, and the job's other waiting slot, if any, is queued.
 
         Raises `RuntimeError` if the worker cannot be started. The slot then still waits.
         """
         state = start.state
         pending_run = state.retry or state.due
-        if pending_run is None or not state.may_run:  # A poll has found another schedule meanwhile.
+        if pending_run is None or not state.may_run:
             state.run_queued_at = None
             self._throttle.mark_replied(start, clock.now())
             return
@@ -512,7 +522,12 @@ class AsyncJobTimer:
 
     def _on_poll_failed(self, start: _AsyncPendingStart, error: Exception) -> None:
         """
-        Handle a poll's error: poll again soon after an outage of the store; otherwise log it, and let the runs try.
+        Handle a poll's error.
+
+        - After an outage of the store, poll again soon. Only the first failure of an outage is a warning.
+        - Any other error, as when another recipe uses the path, is logged, and no poll is planned. The job may run
+          instead, so that each planned time tries again, and reports its own error. But if the job is known to have
+          another schedule, its due slot is dropped: that run would be refused again, and cause the same poll.
         """
         state = start.state
         if is_outage(error):
@@ -525,18 +540,20 @@ class AsyncJobTimer:
             self._end_poll(start, RETRY_PAUSE_S)
             return
         state.is_in_outage = False
-        # Another recipe may use the path, for example. Each planned time tries again, and reports its own error.
         state.timer_job.log_error("scheduler.not_scheduled", "cannot be scheduled", error)
         self._end_poll(start, None)
         if state.was_polled and not state.may_run:
-            state.due = None  # Its run would be refused again, and cause the same poll.
+            state.due = None
         state.was_polled = True
         state.may_run = True
         self._queue_run(state)
 
     def _on_polled(self, start: _AsyncPendingStart, result: PollResult) -> None:
         """
-        Handle a poll's result: let the job run only if it has this timer's schedule, and catch up what was missed.
+        Handle a poll's result: let the job run only if it has this timer's schedule.
+
+        Times can have been missed in two cases, and are then caught up: the job has just changed to this timer's
+        schedule, or this is the first poll, before which no host may have been up.
         """
         state = start.state
         self._end_poll(start, result.next_poll_s)
@@ -572,35 +589,37 @@ class AsyncJobTimer:
         self, state: _AsyncJobState, result: PollResult, former: ConflictingSchedule
     ) -> None:
         """
-        Queue what the hosts with the `former` schedule have left undone, now that the job has this timer's schedule.
+        Make up for what the hosts with the `former` schedule have left undone, now that the job has this timer's.
 
-        That is a missed time of this timer's schedule, and an unfinished slot of the former schedule. Missed
-        times of the former schedule only get a warning.
+        1. Catch up one time of this timer's schedule, unless a slot is due anyway. The first choice is the slot
+           that this timer left to those hosts, if its successor is not due yet, and they were gone at its planned
+           time (`asked`) or have left its period without a run. The second is the newest time, if it was missed.
+        2. Warn of the former schedule's missed times, which are not caught up. Only the timer that has made the
+           change does so, since only it gets `replaced_history`, the job's history before the change.
+        3. Retry the former schedule's unfinished slot, if the job's work does not depend on the planned time, and
+           the slot is at most `catch_up_s` late (None = no limit).
         """
         timer_job = state.timer_job
         now = clock.wall()
-        missed, state.left_to_others = state.left_to_others, None
-        # The slot that this timer left to the former hosts is caught up if its successor is not due yet, and those
-        # hosts were gone at its time or have left its period without a run. `asked` is its planned time.
-        if missed and former.should_catch_up(missed.slot.asked, missed.next_planned_at, result.history, now):
-            state.due = state.due or missed
+        left_to_others, state.left_to_others = state.left_to_others, None
+        if left_to_others and former.should_catch_up(
+            left_to_others.slot.asked, left_to_others.next_planned_at, result.history, now
+        ):
+            state.due = state.due or left_to_others
         if state.due is None:
             self._catch_up(state, result.history, now)
-        # `replaced_history` is the job's history before the change. It is set only if this timer made the change.
         if result.replaced_history and (former_timetable := stored_timetable(result.replaced_history)):
             newest, following = former_timetable.planned_times_around(now)
             is_shared_time = newest == timer_job.timetable.planned_times_around(now)[0]
             reason = "the schedule has changed before any host has caught up"
-            # The warning leaves out the time that is passed as its end. So it covers the former schedule's newest
-            # time, unless that is also the newest time of this timer's schedule.
+            # The warning ends before the time that is passed as its end. So it covers the former schedule's newest
+            # time, unless this timer's schedule has that time too, in which case step 1 has handled it.
             timer_job.warn_times_left_out(
                 former_timetable,
                 first_missed_time(former_timetable, result.replaced_history),
                 newest if is_shared_time else following,
                 reason,
             )
-        # A slot of the former schedule is retried only if the job's work does not depend on the planned time, and
-        # only within `catch_up_s`, the limit on how late a slot may begin (None = no such limit).
         slot = result.unfinished_slot if timer_job.can_run_any_slot else None
         if slot and (timer_job.catch_up_s is None or now <= slot.asked + timer_job.catch_up_s):
             state.retry = PendingRun(
@@ -624,8 +643,8 @@ class AsyncJobTimer:
         timer_job.warn_times_left_out(
             timer_job.timetable, first_missed_time(timer_job.timetable, history), planned, reason
         )
-        # `catch_up_s` limits how late a slot may begin. A slot that is too late gets a warning, unless it has had
-        # an attempt.
+        # `catch_up_s` limits how late a slot may begin. A slot that is too late is reported as not run, unless the
+        # history shows an attempt at it.
         if timer_job.catch_up_s is not None and moment > planned + timer_job.catch_up_s:
             if not any(run.slot == slot.name for run in history.runs):
                 timer_job.warn_too_late(slot)

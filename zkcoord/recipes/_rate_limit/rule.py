@@ -34,7 +34,8 @@ _LEAD_MS = 300
 #: It reads this much later for each claim ahead of its own, so that processes do not all write at the same moment.
 _STAGGER_MS = 10
 
-#: Starts that had to wait are kept apart, by at most this much. Spreading them delays them only once.
+#: A start that has to wait anyway is put a little after the last one, by at most this much. Spreading such starts
+#: delays them only once.
 _MAX_APART_MS = 20
 
 #: The turns of processes are apart by this part of the even pace. Callers that start together come back together, and
@@ -98,7 +99,10 @@ class _Starts:
 
 class Plan:
     """
-    What the process `owner` adds to the record in one turn. Pass its calls to `book` in their order.
+    What the process `owner` adds to the record in one turn.
+
+    The process passes its waiting calls to `book` in their order, calls `advance`, and writes `data` by a
+    compare-and-set. If another process has written first, it drops the plan and begins a new turn.
 
     Args:
         snapshot: the record as it was just read.
@@ -106,9 +110,8 @@ class Plan:
 
     Attributes:
         waiting_since_ms: the server's time since which the process has had no start; None if no call waits for one.
-        queued_windows: the windows of each call that must wait and keeps its position. Later calls with the same
-            windows stay behind it.
-        longest_wait_ms: the longest time until the start of a call that is booked, or keeps its position.
+        queued_windows: the windows of each call that is queued; see `book`.
+        longest_wait_ms: the longest time until the start of a call that is booked or queued.
         next_read_ms: when to plan again, if no call comes or goes.
     """
 
@@ -141,9 +144,16 @@ class Plan:
 
     def book(self, needs: Needs, latest_ms: float) -> int | None:
         """
-        Book a start and return its time, if the call has room soon, and other waiters do not come first.
+        Book a start for a call whose timeout ends at `latest_ms`, and return its time; None if it is not booked.
 
-        Otherwise return None. The call then keeps its position, unless it cannot start by `latest_ms`.
+        There are four outcomes:
+
+        1. An earlier call with the same windows is queued. This one stays behind it.
+        2. The call cannot start by `latest_ms`. No room is kept for it.
+        3. It is booked, if it can start within `_AHEAD_MS`, fits beside the weight that waits ahead of it, and is
+           within this process's share of the turn. A call that cannot wait for another turn may exceed the share.
+        4. Otherwise it is *queued*, unless it has no time left: later calls of this plan leave room for it, and the
+           process's claim asks the other processes to do so.
         """
         windows = tuple(need.window for need in needs)
         if windows in self.queued_windows:
@@ -159,21 +169,19 @@ class Plan:
             start_ms = max(start_ms, min(self._spaced_start_ms(fullest), latest_ms, _AHEAD_MS))
         self.longest_wait_ms = max(self.longest_wait_ms, start_ms)
 
-        # The call must also fit beside the weight that waits ahead of it. `start_ms` does not show that: a window
-        # shorter than `_AHEAD_MS` may have room soon although the claims ahead need all of it.
+        # An early `start_ms` does not prove that the call fits: a window shorter than `_AHEAD_MS` may have room soon
+        # although the claims ahead need all of it.
         fits = all(self._weights_ahead[window] + weight <= window.allowed for window, weight in needs)
-        # A call that cannot wait for another turn gets what is free.
-        is_in_turn = latest_ms < _AHEAD_MS or self._is_within_share(needs)
-        if start_ms <= _AHEAD_MS and fits and is_in_turn:
+        is_share_allowed = latest_ms < _AHEAD_MS or self._is_within_share(needs)
+        if start_ms <= _AHEAD_MS and fits and is_share_allowed:
             return self._add_start(needs, start_ms)
-        # With 0, the call has no time left to wait, and so keeps no position.
         if latest_ms > 0:
             self.queued_windows.add(windows)
             self._queue_call(needs, fullest, start_ms)
         return None
 
     def refusal(self, needs: Needs) -> Refusal:
-        """Explain why `book` has returned None for a call with these needs."""
+        """Explain why `book` has returned None, for the error of a call whose timeout has passed."""
         room_by_name = {
             window.name: self._starts[window.name].room_ms(window, weight) for window, weight in needs
         }
@@ -189,10 +197,11 @@ class Plan:
 
     def advance(self, passed_ms: int) -> int:
         """
-        Move all booked starts earlier by a time that has passed since the read. Return by how much they have moved.
+        Move all booked starts earlier by the time that has passed since the read. Return by how much they have moved.
 
-        They are stored as delays from the write, so the time for planning many calls would delay each batch. All must
-        move alike: a start that stopped at 0 would come too close to later ones.
+        The starts were planned as delays from the read, but are stored as delays from the write. Without this, the time
+        for planning would make them all late. They move no further than until the first is at 0, since all must move
+        alike: a start that stopped at 0 would come too close to later ones.
         """
         moved_ms = min([passed_ms, *(row.at_ms for row in self._new_rows)])
         self._new_rows = [row._replace(at_ms=row.at_ms - moved_ms) for row in self._new_rows]
@@ -254,8 +263,8 @@ class Plan:
         """
         self.waiting_since_ms = self._since_ms
         for need in needs:
-            # A call that waits for a daily quota keeps no room in a window of a second: what starts there now will
-            # have left it by then.
+            # The claim leaves out a window whose present starts will have left it long before this call can start. So a
+            # call that waits for a daily quota keeps no room in a window of a second.
             if need is fullest or start_ms < need.window.per_ms + CLAIM_MS:
                 self._own_needs.append(need)
                 self._weights_ahead[need.window] += need.weight
@@ -295,8 +304,9 @@ def _claimed_weights(claims: list[Claim]) -> Counter[WindowRule]:
     """
     Return the total weight that the claims need in each window.
 
-    That weight stays free throughout a plan: a claim that was planned as one start would be overtaken. A claim binds
-    only callers with the same limit, so that waiters with an old count do not block a raised one.
+    That weight stays free throughout a plan. If a claim were planned as one start instead, it would leave the window
+    after a period, and later calls would overtake it. The key is the whole `WindowRule`, with its count. So a claim
+    binds only callers with the same limit, and waiters with an old count do not block a raised one.
     """
     weights: Counter[WindowRule] = Counter()
     for claim in claims:

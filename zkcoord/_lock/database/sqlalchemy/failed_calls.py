@@ -67,7 +67,11 @@ class SessionChanges:
     """
     Tracks the transactions that a call uses, from each ``with`` until `close`. The attempts of a direct call share one.
 
-    It takes the place of the grant in an `AcquireId`, but it is no lock, and no transaction keeps it.
+    A recipe runs each attempt in a ``with`` block. If the attempt fails, it asks `uncommitted_changes` inside that
+    block, and rolls back what that allows. If its work is done, it calls `mark_work_finished` instead.
+
+    SQLAlchemy's hooks record what is used under an `AcquireId`. So this object takes the place of a lock's grant in
+    such an id, but it is no lock, and no transaction keeps it.
     """
 
     # A transaction may keep an ordinary lock until its commit, but not a call. `AcquireId` reads this of a grant.
@@ -79,38 +83,40 @@ class SessionChanges:
         self._path = path
 
     def __enter__(self) -> Self:
-        """Begin an attempt, and record which transactions have changes from before it."""
+        """
+        Begin an attempt, and record what the table will need to know about the time before it.
+
+        1. A transaction that an earlier attempt has begun stays the call's own (row 4), unless it was changed, or was
+           last used under no id by some request: another task may have worked in it between the attempts.
+        2. Create the attempt's id. From here on, the hooks record the sessions and connections that the code uses.
+        3. Note the transactions that already have changes, which are an outer call's (row 5). The candidates are all
+           that this request has used, also under outer calls and locks. If an outer call has imported the ORM, it may
+           have changed any session unseen, on any thread, so all sessions are candidates.
+        4. An earlier call with this path or thread may have left unseen changes in the `_suspected` transactions. Have
+           this call's first use of one raise `ConfigError`. The call then fails with known changes there, which its
+           loop rolls back. That is why step 3 leaves them out of its search of all sessions.
+        """
         if not has_orm():
             _calls_before_orm.add(self)
         self._outer = current_session_changes.get()
         current_session_changes.set(self)
         if "sqlalchemy" in sys.modules:
-            # From now on, the sessions and connections that are used under an id are recorded in its `request_context`.
             install_hooks()
-            self._own_roots = WeakSet(root for root in self._own_roots if root.is_active)
+            self._own_roots = WeakSet(root for root in self._own_roots if root.is_active)  # step 1
             for transaction, root in _open_transactions(
                 getattr(root, "session", None) or root.connection for root in self._own_roots
             ):
-                # If another task has used or changed it between two attempts, it is no longer the call's own. The value
-                # None stands for a request whose last use was under no id.
                 if None in transaction.acquire_id_by_request.values() or transaction.is_changed():
                     self._own_roots.discard(root)
-            # Creating the id puts the calling code under it.
-            self._acquire_id = AcquireId(self)
-            # Without an argument, `used_since` returns all that this request has used, also under outer calls and
-            # locks.
-            used = _open_transactions(self._acquire_id.request_context.used_since())
-            # The roots that already have changes of an outer call.
+            self._acquire_id = AcquireId(self)  # step 2
+            used = _open_transactions(self._acquire_id.request_context.used_since())  # step 3
             self._roots_changed_by_callers = WeakSet(
                 root for transaction, root in used if transaction.is_changed()
             )
-            # An outer call that has imported the ORM may have changed any session unseen, on any thread.
             for session in all_sessions() if _calls_before_orm and has_orm() else ():
                 if not session._is_clean() and vars(session).get(TRANSACTION_ATTRIBUTE) not in _suspected:
                     self._roots_changed_by_callers.add(session.get_transaction() or session)
-            # An earlier call with this path or thread may have changed these transactions unseen. If this call uses
-            # one, that raises `ConfigError` once, and the call fails with known changes, which its loop rolls back.
-            for transaction, paths_and_threads in _suspected.items():
+            for transaction, paths_and_threads in _suspected.items():  # step 4
                 if paths_and_threads & {self._path, current_thread()}:
                     transaction.suspected_requests.add(self._acquire_id.request_context)
         return self
@@ -127,7 +133,11 @@ class SessionChanges:
             acquire_id.close()
 
     def has_made(self, connection: Any) -> bool:
-        """Return whether the current attempt has made a connection, on the call's own task or thread."""
+        """
+        Return whether the current attempt has made a connection, on the call's own task or thread.
+
+        The hook for statements asks this. If so, a ``begin()`` on that connection is the call's, not its caller's.
+        """
         if self._acquire_id is None or connection not in creators:
             return False
         # `creators` has the request that has made a session or connection, and the id under which it did so.
@@ -147,7 +157,11 @@ class SessionChanges:
         )
 
     def is_in_transaction(self) -> bool:
-        """Return whether the call has used or begun a transaction that is still open, even without a write."""
+        """
+        Return whether the call has used or begun a transaction that is still open, even without a write.
+
+        A scheduler asks this about the decorators of a job, to choose the table's column.
+        """
         if (acquire_id := self._acquire_id) is None or self.unseen():
             return bool(self.unseen())
         owners = [
@@ -201,7 +215,8 @@ class SessionChanges:
         """
         # A connection's root is removed from `acquire_id_at_begin` once code under no id uses it.
         is_own = root in self._own_roots and root in acquire_id_at_begin
-        # The call may have ended its own transaction, and another request may have begun this one on the same owner.
+        # A session or connection that the call has used may by now be in a transaction that the call has not: the call
+        # may have ended its own, and another request may have begun this one.
         is_used = (
             is_own
             or transaction.has_written(acquire_id)
@@ -213,7 +228,8 @@ class SessionChanges:
         if not is_used or _ends_elsewhere(transaction, root, acquire_id):  # row 1
             return None
         shared_reason = _why_shared(transaction, root, acquire_id, is_own)
-        # Row 2.
+        # Row 2. The call's own, unshared transaction has changes also if it locks rows or is broken
+        # (`may_block_others`).
         if not (
             transaction.is_changed(acquire_id)
             or (is_own and not shared_reason and transaction.may_block_others)
@@ -226,7 +242,14 @@ class SessionChanges:
 
 
 def mark_work_finished() -> None:
-    """Record that the calling code's work is done and will not run again, so that no rollback may undo its changes."""
+    """
+    Record that the calling code's work is done and will not run again, so that no rollback may undo its changes.
+
+    Those changes may stay uncommitted until a later call fails in the same transaction. So this marks as shared (row 3)
+    each changed transaction that the calling request has used, and each that is `unseen`. A transaction that an outer
+    request has recorded is marked too, unless another worker uses it: an outer request also records the sessions of the
+    other workers that it has started.
+    """
     if call := current_session_changes.get():
         for unseen in call.unseen():
             unseen.has_finished_work = True
@@ -235,7 +258,6 @@ def mark_work_finished() -> None:
     own_contexts = {outer_id.request_context for outer_id in acquire_id.with_outer_ids()}
     for context in own_contexts:
         for transaction, _ in _open_transactions(context.used_since()):
-            # An outer request also sees the sessions of the other workers that it has started.
             has_other_worker = any(
                 used_under and used_under.request_context not in own_contexts
                 for used_under in _other_users(transaction).values()
@@ -251,9 +273,12 @@ def _ends_elsewhere(transaction: SqlAlchemyTransaction, root: Any, acquire_id: A
     """
     Return whether other tasks or threads, which still run as after ``gather``, will end the transaction.
 
-    That is assumed if the request that `_other_creator` returns is known to be running. It is also assumed if the
-    `_other_users` are its only users, and either all are known to be running, or it was opened by an explicit
-    ``begin()``. For a connection, such a ``begin()`` counts only if `_other_creator` returns a request.
+    The failed call has then not left it behind. That is assumed in two cases:
+
+    - Another request has created the owner under the call (`_other_creator`), and is known to be running.
+    - Only `_other_users` have used the transaction, and they can be expected to end it: all are known to be running, or
+      it was opened by an explicit ``begin()``, whose block ends it. For a connection, such a ``begin()`` counts only if
+      it has an `_other_creator`.
     """
     creator = _other_creator(transaction, acquire_id)
     other_users = _other_users(transaction)
@@ -319,8 +344,9 @@ def _other_users(transaction: SqlAlchemyTransaction) -> dict[AppRequest, Acquire
     """
     Return the other requests that have used a transaction and may still run, each with the id it last did so under.
 
-    A request with an id counts as long as the id's request, or one that it was started under, holds any lock or is in a
-    call. One without an id counts only if it is known to be running.
+    One that is known to have ended never counts. Whether a plain thread's work has ended is unknown, so its id decides:
+    it counts as long as the id's request, or one that it was started under, holds any lock or is in a call (`grants`).
+    One without an id counts only if it is known to be running.
     """
     own_request = current_request()
     return {
