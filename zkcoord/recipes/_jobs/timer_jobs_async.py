@@ -166,7 +166,18 @@ class AsyncSlotParticipation:
         """
         Run the job's loop, and return once the slot has ended, or this host has given up. Errors are logged.
 
-        If the store is unavailable before any work, the loop is started again, until it is too late for the slot.
+        What follows from an exception of the loop:
+
+        * `cancel` has ended it before its next attempt: nothing.
+        * No host has begun the slot by `latest_start`, when it gets too late to catch up on it; at the latest, that
+          is the next planned time: a warning.
+        * The store has another schedule for the job: `has_other_schedule` makes the timer check that schedule before it
+          starts another run.
+        * The job's own time limit, which may be 0, has ended its wait for another host or for the store, before any
+          work: a warning if the run of another slot is in the way.
+        * The store is unavailable before any work, and it is not too late for the slot: a new loop is started after
+          a pause, unless the timer stops.
+        * Anything else is logged as this host's failure.
         """
         timer_job = self.timer_job
         slot = self.pending_run.slot
@@ -184,10 +195,8 @@ class AsyncSlotParticipation:
                         if self.loop and self.loop.has_failed:
                             await roll_back_async(decorator_changes, timer_job.job.path)
             except CallCancelled:
-                # `cancel` has ended the loop before its next attempt.
                 return
             except StartTooLate:
-                # No host has begun the slot by the loop's `latest_start`.
                 timer_job.warn_too_late(slot)
                 return
             except (Exception, SystemExit) as error:
@@ -196,13 +205,11 @@ class AsyncSlotParticipation:
                 if is_schedule_mismatch(error, timer_job.job.path):
                     self.has_other_schedule = True
                     return
-                # The job's own time limit may have ended its wait, for another host or for the store.
                 has_only_waited = not (self.loop and self.loop.has_worked)
                 if isinstance(error, BusyWithoutWait) or (
                     has_only_waited and isinstance(error, AcquireTimeoutError)
                 ):
                     return await self._warn_if_blocked()
-                # `latest_start` is when it gets too late to catch up on the slot; at the latest, the next planned time.
                 is_in_time = clock.wall() < latest_start(self.pending_run, timer_job.catch_up_s)
                 if not (has_only_waited and is_outage(error) and is_in_time):
                     timer_job.log_error(
@@ -218,10 +225,11 @@ class AsyncSlotParticipation:
         """
         Configure a new loop for running under a timer, and remember it. Cancel it if the timer has stopped.
 
-        `decorator_changes` keeps tracking the sessions of the job's decorators only if they have an open transaction.
+        This is called inside the decorators of the job's function. If one of them has opened a transaction by now,
+        it might commit the changes of a failed attempt. The loop then treats it like code that has called the job
+        directly, and `decorator_changes` goes on tracking, for the rollback in `run_slot`. Otherwise the loop rolls
+        back a failed attempt itself, so the tracking ends here.
         """
-        # With an open transaction, a decorator might commit the changes of a failed attempt. The loop then treats that
-        # decorator like code that has called the job directly.
         loop.is_in_transaction = decorator_changes.is_in_transaction()
         if not loop.is_in_transaction:
             decorator_changes.close()
@@ -244,9 +252,10 @@ class AsyncSlotParticipation:
 
     def _on_work(self) -> None:
         """
-        Set `hung_at` for an attempt that begins now, if its work cannot be stopped.
+        Set `hung_at` for an attempt that begins now, if its work cannot be stopped. The loop calls this.
 
-        The attempt counts as hung at the time at which it would be retried, had ``max_hold`` ended it.
+        From `hung_at` on, the timer goes on without the attempt, and retries the slot. So that is the time at which
+        the attempt would be retried, had ``max_hold`` ended it.
         """
         max_hold_s = self.timer_job.unstoppable_after_s
         if self.loop is not None and max_hold_s < math.inf:
@@ -258,7 +267,11 @@ class AsyncSlotParticipation:
             self._on_progress(self)
 
     async def _warn_if_blocked(self) -> None:
-        """Report a slot for which this host has stopped waiting, if the lock is held for another slot."""
+        """
+        Report a slot for which this host has stopped waiting, if the lock is held for another slot.
+
+        If it is held for this slot, another host does the work, and nothing is skipped.
+        """
         name = self.pending_run.slot.name
         with suppress(ZkCoordError):
             runs = (await self.timer_job.job.read_history(Deadline(MIN_REQUEST_TIMEOUT_S))).runs

@@ -56,7 +56,7 @@ def is_supported() -> bool:
 
 
 def warn_slower() -> None:
-    """Log once per process if another release of kazoo would make `create_session` possible."""
+    """Log once per process if only the release of kazoo prevents `create_session`. For when `is_supported` is False."""
     global _has_warned
     if _has_warned or not _platform.has_epoll() or green.threads_are_greenlets():
         return
@@ -71,7 +71,8 @@ class OwnedConnectionHandler(ConnectionHandler):
     A kazoo connection whose thread serves an `OwnedSession`. `create_session` sets its attributes.
 
     Attributes:
-        asked: the paths of the user's requests that set a watch and have no reply yet.
+        asked: the paths of the user's requests that set a watch and have no reply yet. kazoo records a watch only with
+            the reply, but the session must know of it before; see `create_session`.
         servers: decides the order in which the servers are tried.
     """
 
@@ -105,18 +106,23 @@ class OwnedConnectionHandler(ConnectionHandler):
 
     def _connect_attempt(self, host: str, hostip: str, port: int, retry: KazooRetry) -> object:
         """
-        Connect to one host, and serve the connection until it ends.
+        Connect to one host, and serve the connection until it ends. kazoo's thread calls this for each server in turn.
+
+        1. Connect through `admission`, which records how servers refuse this client. Its `pause` sleeps if too many
+           connections in a row were brief. Its `connect` raises a refusal as `ConnectionDropped`, so that kazoo tries
+           the next server.
+        2. Hand the socket to the session, serve it, and take it back.
+        3. Report the new state to kazoo. If the session has expired or was closed, mark its holds as lost first. After
+           a mere disconnect they stay, since the session may live on.
 
         Return `STOP_CONNECTING` if the client was closed or its login was refused; None if kazoo is to connect again.
         """
-        # `admission` records how servers refuse this client. Its `pause` sleeps if too many connections in a row were
-        # brief. Its `connect` makes the attempt, and raises a refusal as `ConnectionDropped`, so that kazoo tries the
-        # next server.
         admission = self.session.service.admission
         server = (host, hostip, port)
         admission.pause(self.client, self.session.timeout_s)
         client = self.client
-        # The session is proven alive only from this time before the connect request, not from the reply.
+        # Holds are safe for a session timeout after the servers last heard of the session. That may be well before
+        # their reply arrives, so count from before the connect request.
         sent = now()
         state = KeeperState.CONNECTING
         self._socket = None
@@ -132,8 +138,8 @@ class OwnedConnectionHandler(ConnectionHandler):
             self.asked.clear()
             session_id: Any = client._session_id
             log_later(log, "session.connected", logging.INFO, session=hex(session_id), timeout_s=timeout_s)
-            # The subject of the client's certificate counts towards the size limit of a create, and the file may have
-            # changed since the last connection.
+            # The servers may add the subject of the client's certificate to a create's ACL, so it counts towards the
+            # size limit of a create. The file may have changed since the last connection.
             self.session.budget.identities.read_certificate()
             self.session.on_connected(self._socket, session_id, timeout_s, sent)
             try:
@@ -169,6 +175,9 @@ class OwnedConnectionHandler(ConnectionHandler):
         """
         Read replies and send the user's requests, until the client is closed.
 
+        Each pass pings or leaves a silent server if that is due, waits for the socket, lets kazoo handle its replies
+        and events, and sends its new requests.
+
         Raises:
             ConnectionDropped: the server has closed the connection, or has stayed silent after a ping.
         """
@@ -177,10 +186,12 @@ class OwnedConnectionHandler(ConnectionHandler):
             moment = now()
             left_s = self._next_ping_action_at(ping_policy) - moment
             if left_s <= 0:
-                session.read_arrived()  # a process that was stalled has not read the socket yet
+                # If this process was stalled, a reply may be waiting unread. Read it before blaming the server.
+                session.read_arrived()
                 if self._next_ping_action_at(ping_policy) <= moment:
                     self._ping_or_leave(ping_policy)
-            # `short_timeout_s` is a sixth of the session timeout: the wait before a ping with `is_hurried`.
+            # A lock that is acquired during the wait makes the ping due sooner. So wait no longer than
+            # `short_timeout_s`, the time before a ping with `is_hurried`: a sixth of the session timeout.
             wait_s = min(max(left_s, 0.0), ping_policy.short_timeout_s)
             # `poll_socket` waits for work, and reads the replies. The session is *starved* if other threads keep the
             # GIL. The service thread then reads its replies itself, and this thread sleeps longer.
@@ -302,7 +313,8 @@ def create_session(
     connection.servers = connection.handler.servers
 
     def is_watched(path: str) -> bool:
-        # The session calls this to learn whether the user watches a path through kazoo. Check `asked` first: kazoo
+        # The session removes its own watch from the server only if this returns False, since that would end the user's
+        # watch on the path, too. It also passes only the events of such paths on to kazoo. Check `asked` first: kazoo
         # stores the watcher before the path is removed from `asked`.
         return path in connection.asked or path in client._data_watchers or path in client._child_watchers
 
