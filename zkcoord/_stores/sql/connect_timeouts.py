@@ -119,10 +119,10 @@ def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, An
 
 def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     """
-    Return how the user can limit a connect that hangs; "" if the driver's options have a limit, or need none.
+    Return a hint for error messages on how to limit a connect that hangs; "" if `options` have a limit, or need none.
 
-    `driver` is empty if the user's own function connects, so that the driver is unknown: all drivers for threads have
-    the same setting.
+    `driver` is empty if the user's own function connects, so that the driver is unknown. It is then treated as one of
+    libpq, and the hint fits in any case: all drivers for threads call the setting ``connect_timeout``.
     """
     set_options = {name: value for name, value in options.items() if value not in (None, 0, "0")}
     if driver == "asyncpg":
@@ -139,10 +139,12 @@ def options_in(dependencies: Iterable[Any]) -> dict[str, Any]:
     """
     Guess the options that a function passes to its driver, from the result of `dependencies_of` for it.
 
-    That result has the function's code, and the values of the arguments, closure and globals that it reads.
+    If a function of the user connects, zkcoord does not see these options. The guess only serves `timeout_hint_for`,
+    so a mistake only adds or omits a hint. `dependencies` has the function's code, and the values of the arguments,
+    closure and globals that it reads.
 
-    Dictionaries count with their items, and connection strings with their ``name=value`` pairs. A string that
-    could be the name of a keyword argument counts as an option with the value True.
+    Dictionaries count with their items, and connection strings with their ``name=value`` pairs. A string that could be
+    the name of a keyword argument counts as an option with the value True.
     """
     options: dict[str, Any] = {}
     for dependency in dependencies:

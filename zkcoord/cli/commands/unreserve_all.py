@@ -89,7 +89,7 @@ def _places_under(admin: BaseAdmin, root: str) -> list[PlaceRecord]:
             record: stored for record, stored in snapshot.records.items() if not is_rate_record(record)
         }
         places += unexpired_places(RecordsSnapshot(records, snapshot.now_ms))
-    # `process_of_start_holder` returns None unless the holder's name is one that a rate limit has made for a start.
+    # Leave out pauses and starts. A start is recognized by its holder, a name that the rate limit has made up.
     return [place for place in places if not place.is_pause and not process_of_start_holder(place.holder)]
 
 
@@ -97,7 +97,9 @@ def _free_places(admin: BaseAdmin, path: str, places: list[PlaceRecord]) -> Iter
     """
     Delete these places of the reservation at `path`, and yield each place that was deleted before it expired.
 
-    A place that is renewed meanwhile is tried again. A renewal keeps a record's name, which no later place has.
+    The confirmation may have taken long, so the records are read again. A place that is gone is skipped, and one that
+    is renewed between that read and its delete is tried again. This frees no later place: a renewal keeps the record's
+    name, but each new place gets another one.
     """
     store = reservation_store_for(admin.store, path)
     while places:

@@ -71,14 +71,17 @@ class AsyncFallbackMember(AsyncRecordProtocolMember):
     async def _state_after_leave(
         self, state: BarrierState, children: Collection[str], deadline: Deadline
     ) -> BarrierState | None:
-        """Return the state to write for this member's wish to leave, counting the tickets too; None if it must wait."""
+        """
+        Return the state to write for this member's wish to leave; None if it must wait.
+
+        `children` are the names of the barrier's children. The base class knows only the leavers in the record, so
+        this adds those with a ticket. If a member of the round has died, the children are listed again: the znodes
+        are not read at one instant, so `children` may lack the ticket that it had created, and the round would
+        count as broken.
+        """
         names = children
-        # `children` are the names of the barrier's children. Check whether a member of the round has lost its
-        # ``m-ID``.
         if {*state.members} - ids_in(children, ALIVE_PREFIX):
-            # The znodes are not read at one instant, so `children` may lack the ticket of a member that has died.
             names = await znodes.children_async(self._path, client=self._client, timeout=deadline) or ()
-        # `with_leavers` returns the state in which the members with a ticket to leave count as wanting to leave.
         return await super()._state_after_leave(
             state.with_leavers(ids_in(names, LEAVE_PREFIX)), children, deadline
         )
@@ -106,7 +109,8 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
                 raise
         fallback = self._as_fallback_member()
         number = await fallback.enter(deadline)
-        # `has_joined` says whether the member was seen to be counted for the next round.
+        # After a timeout, `has_joined` lets the error say whether this member could not join, or others did not
+        # come.
         self.has_joined |= fallback.has_joined
         return number or await self._withdraw()  # it has a ticket if the ACL was changed while it waited
 
@@ -152,49 +156,49 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         """
         Create a ticket to enter and wait, or begin the round if enough members have come.
 
-        Return the number of this member's round; None at the deadline. The members in `failed_ids` count as dead.
+        Return the number of this member's round; None at the deadline. The members in `failed_ids` count as dead:
+        they are failed attempts of this process, whose znodes are still being deleted.
+
+        Each pass reads and watches the record and this member's ``m-ID``, which is `_node`. If that znode is
+        missing or of an earlier session, `_ensure_member_node` creates it, and a missing record too, and the pass
+        starts again. If a round has begun with this member, `_round_in` returns its number, or raises if it is
+        broken already. Otherwise the pass lists the children, and does the first of these that applies:
+
+        1. Write a new state for all. It begins a round if enough living members have come. Or it ends the running
+           round if all its members have died, since none of them can; their tickets to leave then still count.
+        2. Create this member's ticket, if it has none.
+        3. While a round runs without this member, watch one living member of it, so as to notice when case 1
+           applies.
+        4. Wait for others to come, and watch the own ticket too. An earlier session of this client may have created
+           it. It then vanishes when that session expires, and has to be created again.
         """
         with closing(AsyncWatches(self._client, deadline)) as watches:
             while not deadline.is_over:
-                # `_node` is the path of this member's ``m-ID``. `get` returns None for a missing znode, and watches
-                # the others.
                 barrier_node, member_node = await watches.get(self._path, self._node)
                 state = self._decode(barrier_node)
-                # If this member has no znode in the current session, `_ensure_member_node` creates one, and also a
-                # missing record. It then returns False, and all is read again.
                 if (
                     not await self._ensure_member_node(barrier_node, member_node, deadline)
                     or barrier_node is None
                 ):
                     continue
-                # `_round_in` returns 0 unless a round has begun with this member, and raises if that round is
-                # broken already.
                 if number := self._round_in(state):
                     return number
                 children = await self._list_children(deadline)
                 # If a watch has fired, read again. That saves most members a large write that would fail.
                 if await watches.wait(0):
                     continue
-                # Members with a ticket to leave count as having asked to leave, in case this member has to end
-                # their round.
                 state = state.with_leavers(children.leaving)
                 alive = children.alive - failed_ids
-                # There is a new state if enough living members have come to begin a round, or if all members of the
-                # running round have died, so that it has to be ended.
                 if new_state := state.after_enter_by_node(self._member_id, alive, children.entering):
                     await self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._member_id not in children.entering:
                     await self._create_ticket(ENTER_PREFIX, barrier_node, deadline)
                 elif state.inside:
-                    # A round is running without this member, which waits for the next one. It has to end the
-                    # running round if all its members die, so it watches one of them that is alive.
                     await self._wait_for(
                         self._child_path(ALIVE_PREFIX, max(alive & {*state.members})), watches
                     )
                 else:
                     self.has_joined = True
-                    # Watch this member's own ticket too. An earlier session of this client may have created it, and
-                    # then it vanishes when that session expires, and has to be created again.
                     await self._wait_for(self._child_path(ENTER_PREFIX), watches)
         return None
 
@@ -218,12 +222,20 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
         Create a ticket to leave and wait, or end the round if all have a ticket or a member has died.
 
         Return the outcome of round `number`; None at the deadline.
+
+        Each pass reads and watches the record, and returns the outcome if the round has ended. Otherwise it lists
+        the children, and does the first of these that applies:
+
+        1. Write the state that ends the round, if all others want to leave, or one has died without asking to.
+        2. Create this member's ticket, if it has none.
+        3. Watch the living leaver with the next lower id, so as to take over if that one dies.
+        4. Without such a neighbour, this is the first leaver, which watches all children to notice deaths. It waits
+           only if they have not changed since the list, because the watch would not report that change.
         """
         with closing(AsyncWatches(self._client, deadline)) as watches:
             while not deadline.is_over:
                 (barrier_node,) = await watches.get(self._path)
                 state = self._decode(barrier_node)
-                # `outcome` returns None for as long as this member is still in the round.
                 if outcome := state.outcome(number, self._member_id):
                     return outcome
                 assert barrier_node, "without a record, every round has ended"
@@ -234,16 +246,12 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
                     await self._write_for_all(barrier_node, new_state, children, deadline)
                 elif self._member_id not in children.leaving:
                     await self._create_ticket(LEAVE_PREFIX, barrier_node, deadline)
-                # Each leaver watches the living leaver with the next lower id, so as to take over if that one dies.
-                # The first leaver has no such neighbour.
                 elif previous_leaver := state.leaver_before(
                     self._member_id, children.alive, children.leaving
                 ):
                     await self._wait_for(self._child_path(ALIVE_PREFIX, previous_leaver), watches)
-                # The first leaver watches all children, to notice deaths. It waits only if they have not changed
-                # since they were listed above.
                 elif children == BarrierChildren.of(await watches.children(self._path)):
-                    await watches.wait(RECHECK_S)  # the first leaver watches for deaths
+                    await watches.wait(RECHECK_S)
         return None
 
     async def _break_round(self, number: int) -> FinishedRound:

@@ -3,22 +3,28 @@ The stored form of a rate limit at PATH. No I/O.
 
 A *window* is one limit, such as 100 a minute. A *start* is the time at which one call may begin, and has a *weight* in
 each of its windows. Each process has a *writer*, which *books* starts by storing them. A *claim* asks other processes
-to leave room for a process that waits.
+to leave room for a process that waits; its *owner* is the name of that process's writer.
 
-A *record* is a small JSON document with a lifetime. A *reservation* is a lock that names hold instead of processes,
-and a *place* is the record of one such holder. All records of a rate limit have the outer fields of a place, so the
-cleanup of reservations and ``zkcoord gc`` know when they expire:
+A *record* is a small JSON document with a lifetime. A *reservation* is a lock that names hold instead of processes, and
+a *place* is the record of one such holder. All records of a rate limit have the *outer fields* of a place: its
+lifetime, its holder, a token, and how many places may exist at once. So the cleanup of reservations and ``zkcoord gc``
+know when they expire:
 
 - ``PATH/%place-rate-TOKEN`` is the *rate record*. It has the recent starts of each window, and the claims of processes
-  that wait. To a reservation it is a place that allows no other, so release 2.3.0 starts nothing while it lives.
-- ``PATH/%place-TOKEN`` is one start of release 2.3.0.
+  that wait.
+- ``PATH/%place-TOKEN`` is an *old start*. Release 2.3.0 knows no rate record: it treats a rate limit as a reservation,
+  and takes one place for each start. This release counts those starts too. To 2.3.0, the rate record is a place that
+  allows no other, so it starts nothing while that record lives.
 - ``PATH/%pause-ID`` is a *pause*, which delays all calls that have no start yet.
-- ``PATH/%place-quiet-ID`` is a *quiet request*: a slow writer asks the others not to write until it expires.
+- ``PATH/%place-quiet-ID`` is a *quiet request*: a slow writer, whose writes keep coming second, asks the others not to
+  write until it expires.
 
-The rate record's own fields are these. Times are in milliseconds, by the server's clock.
+Each write replaces the whole rate record with a new *version*. Its own fields are these. Times are in milliseconds, by
+the server's clock.
 
 - ``read_ms``: when the writer read the previous version.
-- ``old``: ``[name, per_ms, [[time, weight], …]]`` for the starts of that version. Times count from ``read_ms``.
+- ``old``: ``[name, per_ms, [[time, weight], …]]`` for the starts of that version (not the old starts above). Times
+  count from ``read_ms``.
 - ``new``: the same for the starts that this write has booked. Their times count from the write, which the server dates.
   So a write that arrives late moves its starts along with it.
 - ``windows``: ``[name, count, per_ms]`` as the last caller of each window gave them. Only operators need that.
@@ -130,8 +136,9 @@ class Snapshot:
         self.windows: dict[str, WindowRule] = {}
         self.claims: list[Claim] = []
         if self.stored is not None:
-            # If the server's clock has stepped back, the time of the rate record's last write counts as now. The times
-            # of other records must not count in this way: they would end each new start at once.
+            # If the server's clock has stepped back, the time of the rate record's last write counts as now. The date
+            # of another record must not count in this way, even if it is later: a new start is dated by its write, and
+            # would then seem to have left its window at once.
             self.now_ms = max(records_snapshot.now_ms, self.stored.changed_ms)
             if not is_expired(self.stored, self.now_ms):
                 self._decode(self.stored)
@@ -175,7 +182,8 @@ class Snapshot:
         names_in_use = {row.name for row in rows}
         last_windows = {name: window for name, window in self.windows.items() if name in names_in_use}
         last_windows.update((window.name, window) for window in windows)
-        # The holder, `token` and `places` are the outer fields of a place. With ``places=1``, it allows no other.
+        # The holder, `token` and `places` only fill the outer fields. ``places=1`` keeps release 2.3.0 from starting
+        # calls.
         return encode_place(
             self.path,
             ttl_ms,

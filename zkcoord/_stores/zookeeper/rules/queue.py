@@ -43,11 +43,12 @@ class Blocked:
 
     Attributes:
         name: the member to watch: the nearest blocker ahead.
-        head: the first blocker in the queue, which may be the same.
+        head: the first blocker in the queue, which may be the same. Messages name it.
         position: how many blockers are ahead, at least 1.
         also_watch: more members to watch, for a semaphore. No grant is possible while all of them and `name` exist.
         waiters: how many of a semaphore's members ahead are waiting themselves.
-        oldest: for a semaphore, the oldest members that together leave too few permits.
+        oldest: for a semaphore, the oldest members that together leave too few permits. A non-blocking acquire proves
+            that the semaphore is still busy by checking that they exist.
     """
 
     name: str
@@ -99,7 +100,10 @@ class PathQueue:
 
     @property
     def has_stat(self) -> bool:
-        """Whether the member's stat is known. The reply to a transaction does not include it."""
+        """
+        Whether the member's stat is known. It is not yet if a transaction has created the member, as that reply has
+        none.
+        """
         # `czxid` is 0 until the stat has been read.
         return self.node is not None and self.node.czxid != 0
 
@@ -122,7 +126,10 @@ class PathQueue:
         """
         Return what a new member at the end of the queue would wait for, if the present holders alone block it.
 
-        Return None if they do not, or if there is a conflict or an unusable `limit`. This creates nothing.
+        Return None if they do not, or if there is a conflict or an unusable `limit`.
+
+        A non-blocking acquire of a write lock, several permits or several paths asks this before it creates a member.
+        It can then fail without one, which would make a smaller request fail that could succeed.
         """
         rule = self.rule
         # It has the highest possible number, so it sorts behind all members.
@@ -149,7 +156,9 @@ class PathQueue:
         Return the decision for this queue's member, by a list of the directory's children.
 
         `paired_node` is a member that the same owner holds on the other side of this read/write lock, and must be in
-        the list. It never blocks. With `is_paired_read` it is the write member, so the read member is granted.
+        the list. An owner must not wait for itself, so there are two cases. With `is_paired_read`, the owner holds the
+        write lock and wants to read, which is granted at once. Otherwise it reads and wants to write, and waits for all
+        blockers ahead but its own read member.
         """
         if self.rule.weight:
             assert self.limit is not None
@@ -296,7 +305,12 @@ def is_busy(children: Iterable[str], rule: Rule) -> bool:
 
 
 def find_conflicts(names: Iterable[str], rule: Rule) -> tuple[str, ...]:
-    """Return, sorted, the members among `names` of other libraries or kinds of lock, or with an overflowed number."""
+    """
+    Return, sorted, the members among `names` of other libraries or kinds of lock, or with an overflowed number.
+
+    Unlike `conflicts_of`, this needs no own member, and so ignores the children that are no lock's members: whether
+    those conflict depends on the own member's number.
+    """
     parsed = ((name, parse(name)) for name in names)
     return tuple(
         sorted(
@@ -308,7 +322,7 @@ def find_conflicts(names: Iterable[str], rule: Rule) -> tuple[str, ...]:
 
 
 def conflicts_of(names: Iterable[str], me: str, rule: Rule) -> tuple[str, ...]:
-    """Return the children that `decide` would report as a conflict for the member `me`, sorted."""
+    """Return, sorted, the children that `decide` or `decide_permits` would report as a conflict for the member `me`."""
     if rule.weight:
         return find_conflicts(names, rule)
     decision = decide(names, me, rule)
