@@ -26,20 +26,25 @@ def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callab
 
     `confirm` is called with the question for the operator, and returns whether to continue.
 
+    A member shows by holding or waiting for one of the partitioner's locks, and nothing keeps one from starting
+    meanwhile. So the locks are checked three times: before the question, to ask none in vain; after it, since the
+    operator may have taken long; and after the delete. A member that is found then may have read the number just
+    before, so the record is restored, or later members could choose another number.
+
     Fencing tokens keep growing afterwards: on Redis and SQL no lock is touched, and ZooKeeper's tokens are those of the
     whole server.
     """
     path = partitioner.path
     shown_path = path_text(partitioner.path)
-    # Redis and SQL store records under a lock. As for a job, that is the lock ``PATH/lock``.
+    # On Redis and SQL, records are read and written through the store object of some lock. As for the records of a
+    # scheduled job, that is the lock ``PATH/lock``.
     store = store_for(admin.store, job_lock_path(partitioner.path))
     locks = {f"{path}/members", *shard_paths(path, partitioner.shards)}
-    # If a lock has a holder or waiter, the question is skipped, and the check below refuses.
     if not admin.locks_in_use(locks):
         if not confirm(f"Forget that {shown_path} has {partitioner.shards} shards?"):
             return exit_codes.FAILED
-        admin.reset_deadline()
-    if admin.locks_in_use(locks):  # check again: the operator may have taken long to answer
+        admin.reset_deadline()  # the time for the answer must not count against --timeout
+    if admin.locks_in_use(locks):
         say(
             f"nothing was done: {shown_path} has members: stop them first; a killed one counts until it has expired"
         )
@@ -56,9 +61,8 @@ def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callab
         admin.reset_deadline()
         # None means whatever version the record has. A znode stays if it has children.
         store.delete(path_to_delete, None, admin.deadline)
-    # A new member may have checked the number just before the delete. Then store the record again, with the same
-    # number. `PARTITIONER_CHILDREN` has the names that may already be below its path.
     if admin.locks_in_use(locks):
+        # `PARTITIONER_CHILDREN` has the names that may already be below the path.
         store.ensure_record(
             Record(path, "partitioner", shards=int),
             PARTITIONER_CHILDREN,

@@ -78,11 +78,17 @@ class AsyncScheduleSync:
 
     async def poll(self, known_since: float) -> PollResult:
         """
-        Read the job's schedule, and act on it.
+        Read the job's schedule, and act on it. The timer calls this at its start, and again as the result asks.
 
-        If it is this timer's schedule, send a heartbeat during a dispute. Otherwise replace it if its hosts
-        are gone, or else record this timer's schedule in the dispute. A new job gets this timer's schedule,
-        and its first run is the first planned time after `known_since`.
+        The timer runs the job only while the result has `has_own_schedule`. A job without a plan first gets one,
+        whose first run is the first planned time after `known_since`. Then it takes one of three branches:
+
+        1. The job has this timer's schedule. During a dispute, send a heartbeat, so that no rival replaces it.
+        2. It has another, whose hosts count as gone. Replace it, and make it the dispute's rival: should those
+           hosts still exist, they then see this timer's heartbeats, and do not take the job back. If the
+           replacement fails, as it does while the job is running, poll again soon.
+        3. It has another, whose hosts may still be there. Record this timer's schedule as the rival, which keeps
+           the dispute and so their heartbeats going. Warn once, and poll again when the next heartbeat is due.
         """
         job = self._job
         deadline = Deadline(DEFAULT_TIMEOUT_S)
@@ -113,21 +119,23 @@ class AsyncScheduleSync:
         job_pauses = pauses.pauses_of(self._record.decode(pauses_record.data) if pauses_record else None)
         # When the job's next run outside an operator's pauses is expected, and when it is overdue; None if unknown.
         expected = job_pauses.next_run_times(history)
-        # This records the poll, and returns whether the hosts with the stored schedule count as gone.
+        # `may_replace` returns whether the other hosts count as gone. It measures their silence from poll to poll,
+        # which is why `conflict` is kept.
         if conflict.may_replace(own_schedule, stored_schedule, dispute, expected, now):
-            # The two schedules change roles in the dispute: the stored schedule becomes the conflicting one.
-            next_at = max(now, expected[0] if expected else 0.0)
+            # The dispute lasts until an hour after the rival's next planned time, when its idle hosts have woken
+            # up.
+            stored_next_at = max(now, expected[0] if expected else 0.0)
             stored_gap_s = history.plan.next_at - history.plan.asked if history.plan else gap_s
             # `with_conflicting_schedule` may keep an earlier `rival`, so set that explicitly.
             dispute = replace(
-                dispute.with_conflicting_schedule(stored_schedule, next_at, stored_gap_s),
+                dispute.with_conflicting_schedule(stored_schedule, stored_next_at, stored_gap_s),
                 rival=stored_schedule,
             )
             dispute = dispute.with_heartbeat(own_schedule, gap_s, now)
             result = await self._replace_schedule(dispute_record, dispute, last_slot, next_slot, deadline)
             return result or PollResult(False, history, min(_MAX_REPLACE_RETRY_S, dispute.beat_s))
 
-        # The result is unchanged if the dispute already lasts long enough for this schedule, with heartbeats as
+        # Nothing is written if the dispute already lasts long enough for this schedule, with heartbeats as
         # often as it needs them.
         updated_dispute = dispute.with_conflicting_schedule(own_schedule, next_slot.asked, gap_s)
         if updated_dispute != dispute:
@@ -201,16 +209,17 @@ class AsyncScheduleSync:
                     earlier_slot = planned_slot(
                         self._schedule, planned_time_before(self._timetable, last_slot.asked)
                     )
-                # `done_slot_name` names a slot of the new schedule that the former one has already done, or is
-                # None. `set_schedule` marks that slot as done.
+                # The former schedule may have done a slot of the new one already. `done_slot_name` then names it,
+                # and `set_schedule` marks it as done, so that it does not run twice.
                 new_history, done_slot_name = disputes.with_changed_schedule(
                     old_history, last_slot, next_slot, earlier_slot
                 )
                 await self._job.set_schedule(grant, new_history, done_slot_name, deadline)
         except AcquireTimeoutError, GrantLostError:
             return None
-        # The second case of the module's docstring: the last attempt at the current slot, if it has failed or died.
-        # Its slot keeps its name and times, but gets the new schedule.
+        # The second case of the module's docstring: the timer retries the current slot if its last attempt has
+        # failed or died. The slot keeps its name and times, but gets the new schedule, since hosts run only the
+        # stored one. `legacy_names` are other names of `last_slot`, and so do not apply.
         run = disputes.unfinished_attempt(old_history, clock.wall())
         unfinished_slot = (
             None

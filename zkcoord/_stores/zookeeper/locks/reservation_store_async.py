@@ -64,9 +64,12 @@ class AsyncZkReservationStore(AsyncZkStore):
         """
         Return the reservation's records by path, and the server's time in ms; 0 if that is not needed or unknown.
 
-        To "take" a place, this also checks the reservation's path, and raises `QueueConflictError` if it has
-        data or is a lock. To "give back" a place, no time is read. To "show" the records, this host's clock
-        replaces the server's if the credentials may not write.
+        `purpose` says what the caller wants to do with a place:
+
+        - "renew" needs the records and the time.
+        - "take" also checks the reservation's path, and raises `QueueConflictError` if it has data or is a lock.
+        - "give back" needs no time, since `remove` returns that.
+        - "show" must work with credentials that may not write. This host's clock then replaces the server's.
         """
         path = parent(self._path)
         reads: list[Any] = [KazooClient.get_children_async]
@@ -149,7 +152,12 @@ class AsyncZkReservationStore(AsyncZkStore):
         return AsyncZkStore(self.driver, self._client, lock_path)
 
     async def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
-        """Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None."""
+        """
+        Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
+
+        A release that finds no place asks this, and then calls `remove_queue_head`. After that, the `add` of a
+        failed acquire of the same name, which may still be on its way, can no longer give it a place.
+        """
         head = next(iter(ordered_members(await self.children(self._path, deadline))), None)
         (head_record,) = await self.read([join(self._path, head)], deadline) if head else [None]
         return head if head_record and has_holder_name(holder, head_record.data) else None
@@ -161,7 +169,10 @@ class AsyncZkReservationStore(AsyncZkStore):
 
     async def sample_nearby_records(self, deadline: SharedDeadline) -> RecordsSnapshot:
         """
-        Return the records of a few random reservations with the same parent path as this one, and the server's time.
+        Return the records of a few random reservations with the same parent path as this one, and the server's
+        time.
+
+        The caller deletes the expired ones: ZooKeeper does not, and their paths may never be used again.
         """
         siblings = await self._child_paths([parent(parent(self._path))], deadline)
         children = await self._child_paths(
