@@ -51,9 +51,13 @@ class GeneratorOwner:
     """
     The owner's key of one generator, and who runs or consumes that generator now.
 
+    The wrapper calls `join` before it acquires the lock and before each step, and `leave` at the generator's end. After
+    each step of a plain generator it calls `suspend`, since the thread may go on to another job. A task stays joined
+    between the steps of an async generator.
+
     Attributes:
         key: the key under which the generator acquires its lock.
-        is_acquiring: True until the generator has its lock.
+        is_acquiring: True until the wrapper has acquired the generator's lock.
         is_suspended: whether a plain generator is at a ``yield``, so that its consumer runs now.
     """
 
@@ -80,7 +84,11 @@ class GeneratorOwner:
         self.is_suspended = True
 
     def is_consumed_by(self, runner: Owner) -> bool:
-        """Return whether the calling code is this generator's consumer. The generator must be among the `consumed`."""
+        """
+        Return whether the calling code is this generator's consumer: the thread and job that got its last value.
+
+        The caller has checked the context, by finding this generator among the `consumed`.
+        """
         return self.is_suspended and self._runner_key == runner.key and self._work_item == current_work_item()
 
     def leave(self) -> None:
@@ -127,8 +135,14 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
     """
     Return the owner for an acquire by a thread or task: `runner` itself, or a copy with a generator's key.
 
-    A generator that holds the lock comes first, so that the acquire re-enters it. Otherwise, a generator that
-    is acquiring its own lock uses its own key, unless the runner holds that lock already.
+    If the innermost of the runner's generators has no lock yet, this acquire is that *new* generator's own. The first
+    case that applies decides:
+
+    1. One of the runner's generators holds the lock: use its key, so that the acquire re-enters. A new generator keeps
+       that key, since it may outlast the holder. But it passes over a suspended generator that `refuses`. The caller is
+       then another task on the same thread, which has a copy of its parent's `consumed`, but is not the consumer.
+    2. The acquire is a new generator's, and the runner does not hold the lock: use the generator's own key.
+    3. Otherwise the runner is the owner. It re-enters its own lock, or acquires one that is no generator's.
 
     Args:
         runner: the calling thread or task.
@@ -138,15 +152,12 @@ def acting_owner(runner: Owner, holds: Callable[[str], bool], refuses: Callable[
     generators = generators_of(runner)
     if not generators:
         return runner
-    # If the innermost generator has no lock yet, this acquire is its own.
     is_acquiring = generators[0].is_acquiring
     for generator in generators:
         if is_acquiring and generator.is_suspended and refuses(generator.key):
-            # A task has a copy of its parent's `consumed`, but is not the consumer of those generators.
             continue
         if holds(generator.key):
             if is_acquiring:
-                # The new generator shares the holder's key from now on, since it may outlast that generator.
                 generators[0].key = generator.key
             return runner._replace(key=generator.key)
     if is_acquiring and not holds(runner.key):

@@ -62,9 +62,12 @@ class CancellableBlock:
     """
     The code that a task runs from this object's creation until `close`. Use it only on the task's event loop.
 
+    The task creates this object when it enters the block, and calls `close` when it leaves. In between, whoever wants
+    the block to end calls `end`, for example a listener for the loss of its lock.
+
     This counts cancellations as `asyncio.timeout` does. `close` undoes the cancellations made here, with
-    `Task.uncancel`. If the task then has more than it had before the block, another caller has cancelled it,
-    too. So a cancellation from outside is never swallowed, even at the same moment.
+    `Task.uncancel`. If the task then has more than it had before the block, another caller has cancelled it, too. So a
+    cancellation from outside is never swallowed, even at the same moment.
     """
 
     # Most blocks are never ended early. With these defaults on the class, they add no cost to an uncontended lock.
@@ -85,10 +88,12 @@ class CancellableBlock:
         """
         Make the block end, by the rules at the top of this module. Safe to call often.
 
+        The first call starts `_cancel_if_due`. Later calls can only bring the repeated cancellations forward.
+
         Args:
             message: the message of the cancellation. It also names the cause in the warning of rule 3.
-            spared_until: no second cancellation comes before this time of `clock.now`. Of several calls, the earliest
-                time counts. None selects rule 4: the cleanup may take any time, but other code is cancelled again.
+            spared_until: the time of `clock.now` before which rule 3 does not apply, even if `CLEANUP_S` has passed. Of
+                several calls, the earliest time counts. None selects rule 4.
         """
         if not self._is_open:
             return
@@ -113,7 +118,7 @@ class CancellableBlock:
             self._cancel_if_due()
 
     def stop_cancelling(self, *_: object) -> None:
-        """Do not cancel the task any more."""
+        """Do not cancel the task any more. Unlike `close`, this undoes nothing. It also serves as a done callback."""
         self._is_open = False
         if self._timer is not None:
             self._timer.cancel()
@@ -122,24 +127,27 @@ class CancellableBlock:
         """
         Mark the end of the block, and undo its cancellations.
 
+        If a surrounding block is waiting to cancel the task too, it adopts the cancellations instead. The
+        `CancelledError` then travels on, and ends that block as well.
+
         Returns:
-            Whether `error`, which the block has raised, is only the cancellation made here, so that the
-            caller may replace it. False also if a surrounding block has adopted the cancellation.
+            Whether `error`, which the block has raised, is only the cancellation made here. The caller may then replace
+            it, as by a `GrantLostError`. False after an adoption.
         """
         self._is_open = False
         if not self._messages:
             return False
         self.stop_cancelling()
         _ending_blocks.get(self._task, weakref.WeakSet()).discard(self)
-        requests, self._own_cancellations = self._own_cancellations, 0
-        if not requests:
+        own_cancellations, self._own_cancellations = self._own_cancellations, 0
+        if not own_cancellations:
             return False
         # Another task may be leaving the block. A `CancelledError` is then that task's, and was not made here.
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_running(self._task)
         if is_cancelled and (outer := self._waiting_outer()) is not None:
-            outer._adopt_cancellations(self, requests)
+            outer._adopt_cancellations(self, own_cancellations)
             return False
-        for _ in range(requests):
+        for _ in range(own_cancellations):
             remaining_cancellations = self._task.uncancel()
         has_no_other_cancellation = remaining_cancellations <= self._cancellations_before
         return has_no_other_cancellation and is_cancelled
@@ -157,7 +165,19 @@ class CancellableBlock:
         return True
 
     def _cancel_if_due(self) -> None:
-        """Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method."""
+        """
+        Cancel the task, or its overdue tasks, if that is due. Then schedule the next call of this method.
+
+        The calls go on until the block is closed, or no further cancellation can become due. Each finds one case:
+
+        - Tasks are overdue (rules 3 and 4): cancel them, in series of `_CANCELS_PER_SERIES`. That can precede the
+          block's first cancellation, if the earlier cleanup for which it waits takes too long.
+        - The first cancellation is still to be made (rule 1). If another one is new since the last call, it may not
+          have reached the block yet, so wait one iteration of the loop. While a cleanup runs, poll. Otherwise cancel
+          the task, which starts the time of rule 2 anew.
+        - The block is cancelled, and not overdue: check again when its time is over. Under rule 4, keep checking after
+          that, since a task can leave its cleanup at any time.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if not self._is_open or self._task.done():
@@ -177,11 +197,9 @@ class CancellableBlock:
                 0 if self._repeats % _CANCELS_PER_SERIES else _CANCEL_AGAIN_S, self._cancel_if_due
             )
             return
-        # Rule 1: the first cancellation is still to be made.
         if not self._own_cancellations:
             seen_earlier, self._cancellations_seen = self._cancellations_seen, self._task.cancelling()
             if self._cancellations_seen > seen_earlier:
-                # Another cancellation may be on its way: let the block see it first.
                 self._timer = loop.call_soon(self._cancel_if_due)
                 return
             if self._is_cleaning_up():
@@ -189,7 +207,6 @@ class CancellableBlock:
                 return
             self._cleanup_started_at = clock.now()
             self._cancel()
-        # Check again when the time for the cleanup is over. Under rule 4, keep checking after that.
         if self._has_unlimited_cleanup:
             self._timer = loop.call_later(
                 max(self._cleanup_started_at + CLEANUP_S - clock.now(), _CANCEL_AGAIN_S), self._cancel_if_due
@@ -237,12 +254,13 @@ class CancellableBlock:
         waiting = (
             block for block in _ending_blocks[self._task] if block._is_open and not block._own_cancellations
         )
-        # With equal counts, no cancellation of the task lies between the beginnings of the two blocks.
+        # With equal counts, no cancellation of the task lies between the beginnings of the two blocks. If one does, the
+        # outer block may be waiting for the cleanup after that one, and not for this block.
         return next(
             (block for block in waiting if block._cancellations_before == self._cancellations_before), None
         )
 
-    def _adopt_cancellations(self, inner: CancellableBlock, requests: int) -> None:
+    def _adopt_cancellations(self, inner: CancellableBlock, cancellations: int) -> None:
         """
         Adopt the cancellations of an inner block that has just closed, as if this block had made them.
 
@@ -250,7 +268,7 @@ class CancellableBlock:
         """
         self._on_cancel()
         self._messages += inner._messages
-        self._own_cancellations = requests
+        self._own_cancellations = cancellations
 
 
 class _WholeTask(CancellableBlock):
@@ -341,9 +359,10 @@ def _handled_in(coroutine: object) -> list[object]:
 
 def _tasks_that_swallowed(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """
-    Yield the tasks that have swallowed a cancellation, and so run code other than their cleanup.
+    Yield the tasks that have swallowed a cancellation, and so run code other than their cleanup (rule 4).
 
-    If `task` has passed the cancellation on to tasks that it awaits, these are examined instead of it.
+    If `task` has passed the cancellation on to tasks that it awaits, these are examined instead of it. Otherwise it has
+    swallowed it, unless it is done, is about to resume at the end of a `TaskGroup`, or is in a cleanup.
     """
     awaited = [*_own_group_tasks(task), *_tasks_behind(_awaited_by(task))]
     if cancelled := [awaited_task for awaited_task in awaited if awaited_task.cancelling()]:

@@ -5,11 +5,14 @@ In a *round*, a fixed number of *members* enter together, and later leave togeth
 in it, or times out while leaving. The state is stored as the *record*, the data of the barrier's znode.
 
 In a small barrier, each member writes its wish to enter or leave into the record. In a large one, it creates a child
-znode instead, its *ticket*, and the record changes only when a round begins or ends. The methods ``…_by_node`` are for
-that case.
+znode for each wish instead, a *ticket*, and the record changes only when a round begins or ends. The methods
+``…_by_node`` are for that case.
 
-Members are named by their ids. `me` is the calling member, `alive` has the members whose ephemeral znodes exist, and
-`tickets` has those with a ticket. Each method ``after_…`` returns the state that the caller should write.
+Members are named by their ids. `me` is the calling member, and `alive` has the members whose ephemeral znodes exist.
+`tickets` has those with a ticket to enter in `after_enter_by_node`, and elsewhere those with a ticket to leave.
+
+A member reads the record, calls a method ``after_…``, and writes the state that it returns. While it waits to enter or
+leave, it repeats that after each change.
 """
 
 from collections.abc import Collection, Set
@@ -74,7 +77,11 @@ class BarrierState:
         return next((past for past in self.past if past.round == number), FinishedRound(number, ("?",)))
 
     def broken_round_of(self, me: str) -> FinishedRound | None:
-        """Return the broken round that this member was in, None if there is none."""
+        """
+        Return the broken round that this member was in; None if there is none.
+
+        A member that waits to enter needs this, since its round may begin and break between two of its reads.
+        """
         return next((past for past in self.past if me in past.members), None)
 
     def after_round_end(self, missing: tuple[str, ...]) -> BarrierState:
@@ -166,8 +173,8 @@ class BarrierState:
 
     def leaver_before(self, me: str, alive: Set[str], tickets: Set[str]) -> str | None:
         """
-        Return the living leaver with the next lower id, which this member watches.
+        Return the living leaver with the next lower id, which this member watches so as to take over if that one dies.
 
-        Return None if this member is the first leaver, which watches all members.
+        Return None if this member is the first leaver, which watches all members to notice their deaths.
         """
         return max((member for member in alive & tickets & {*self.members} if member < me), default=None)

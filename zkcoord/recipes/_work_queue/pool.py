@@ -3,14 +3,16 @@
 The *pool* of one call of a work queue's ``run``: its workers, how they get their items, and how they stop.
 
 A worker *claims* an item, which reserves it for this consumer, and calls the user's function with it. An item that
-is *handed back* returns to the queue without having failed. A *claimer* is one worker's search for its next item.
+is *handed back* returns to the queue without having failed, and so uses up none of its limited *attempts*. A
+*claimer* is one worker's search for its next item. The *finder* does the searches, in *listings*: cached names of
+the queue's items.
 
 1. A free worker searches for an item at once, so a backlog needs no semaphore.
-2. If there is no item, it joins the pool's idle workers. Only the first of these searches again, and wakes the next
-   one when it has picked an item.
-3. While a worker is idle, the pool waits for a permit of a semaphore that all idle pools share
-   (`idle_pools_async`). With a permit, the pool *watches*: each change of the queue wakes that first worker. Without
-   one, the worker polls every few seconds.
+2. If there is no item, it stays among the pool's idle workers. Only the first of these searches again, and wakes
+   the next one when it has picked an item.
+3. While a worker is idle, the pool waits for a permit of a semaphore that all idle pools share, so that a new item
+   does not wake them all. With a permit, the pool *watches*: each change of the queue wakes that first worker.
+   Without one, the worker polls every few seconds.
 
 An error that ends ``run`` lets the running items finish first. Only the work queue's ``stop`` and ``close`` are
 permanent.
@@ -91,7 +93,6 @@ class ConsumerPool:
     def _serve(self, function: Callable[[Item], object], count: int) -> None:
         """Start the workers and the wait for a permit. Return when the pool is stopped, and all of them have ended."""
         try:
-            # The finder reads the queue for the workers, and calls its listeners when the queue changes.
             self._finder.listeners.add(self._on_change)
             self._spawned.append(spawn(self._queue_while_idle))
             # The first entry is no worker, hence ``<=``.
@@ -128,8 +129,11 @@ class ConsumerPool:
         """
         Wait for the workers to end, after `request_stop`. Return whether their items have all ended.
 
-        If the caller is a worker's function, its own item does not count, nor do those of other functions that wait
-        here. If items still run at the deadline, they are counted as handed back, since the process may exit next.
+        The work queue's ``stop`` and ``close`` call this, also from within a worker's function. The caller's own
+        item then does not count, nor do those of other functions that wait here (`is_stopping`).
+
+        Items that still run at the deadline stay claimed. But they are counted as handed back in advance, so that
+        they use up no attempt if the process exits next.
         """
         if _must_not_wait():
             deadline = Deadline(0)
@@ -142,7 +146,6 @@ class ConsumerPool:
                 Event().wait(deadline.within(STOP_POLL_S))
             has_ended = not any(worker.claimed for worker in other_workers)
             if not has_ended:
-                # The items stay claimed, but use up no attempt if the process exits.
                 self._claims.mark_pooled_handed_back()
             return has_ended
         finally:
@@ -233,18 +236,21 @@ class ConsumerPool:
 
     def _claim_next(self, is_new: bool) -> ItemClaim | None:
         """
-        Wait for an item, and claim it. Return None once the pool is stopped.
+        Wait for an item, and claim it. Return None once the pool is stopped. Errors that may pass are retried.
 
-        Errors that may pass are retried. `is_new` says that the worker has had no item yet.
+        The claimer is in the line of `_idle_claimers` from its first `join` until `leave`, which wakes the next
+        one. Each `join` also clears `woken`. It comes before each search, so that a change during the search ends
+        the sleep that follows.
+
+        A worker that has had no item yet (`is_new`) does not search until it is the first in line, or is woken. So
+        one worker connects and creates the queue for all.
         """
         claimer = Claimer(self._idle_claimers, self._stopped)
         began = clock.now()
         try:
-            # `join` adds the claimer to the idle ones, unless it is among them, and clears `woken`. `leave` removes it,
-            # and wakes the next one.
             claimer.join()
             if is_new and not (self._idle_claimers.is_first(claimer) or self._stopped.is_set()):
-                claimer.woken.wait()  # one worker connects and creates the queue for all
+                claimer.woken.wait()
             while True:
                 claimer.join()
                 try:
@@ -267,13 +273,16 @@ class ConsumerPool:
         """
         Claim a free item. If there is none, sleep until it is time to search again, and return None.
 
-        The search waits out outages. Before it gives up, it reads the queue again unless that was done after `began`.
+        The first search (0.0) accepts any listing that no watch has outdated, which saves round trips. If it finds
+        nothing, the second accepts only listings from after `began`, when the worker became free. Both wait out
+        outages, and raise once the pool is stopped.
+
+        An idle worker sleeps until it is woken. The first in line also wakes by itself. If the pool watches, each
+        change wakes it anyway, so it sleeps until a delayed item or the next listing is due. Otherwise it polls.
         """
         finder = self._finder
         searched_at = clock.wall()
         no_deadline = Deadline(None)
-        # The last argument is the time after which a listing of the queue must have begun. With 0.0, any cached listing
-        # will do that no watch has outdated. The finder raises once the pool is stopped.
         claimed = finder.claim_first_free(claimer, no_deadline, 0.0)
         if claimed is None:
             claimed = finder.claim_first_free(claimer, no_deadline, began)
@@ -287,8 +296,6 @@ class ConsumerPool:
             # If the listings still show a free item, the server may be refusing its claim just now. That is no success.
             if not finder.may_have_item():
                 self._retries.record_success()
-            # A pool that watches is woken by each change. So it sleeps until a delayed item is due, or the next
-            # listing.
             wait_s = (
                 finder.next_check_in_s(searched_at)
                 if self._idle_pool_queue.is_watching

@@ -68,7 +68,8 @@ class GroupSnapshot(NamedTuple):
 def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
     """Describe the read lock whose grant lists a member. `token` is the member's, or 0 to join."""
     # The arguments after the rule: no timeout, not reentrant, the owner, no label yet, and no limit on the hold.
-    # `GROUP_OWNER_PATTERN` parses that owner.
+    # `GROUP_OWNER_PATTERN` parses that owner. Its random end makes each reader an owner of its own, so that a member
+    # can have two at once.
     spec = common_spec(path, _READER_RULE, None, False, f"{id} member-{token}-{uuid.uuid4().hex}", None, None)
     spec.label = data or None  # may be longer than a user's label
     return spec
@@ -87,18 +88,24 @@ class GroupReader:
         _ = server.current_renewer().participant_backend
 
     def read(self, connection: object) -> GroupSnapshot:
-        """Return the group's members. A member that changes its data during the read is not missed."""
+        """
+        Return the group's members. A member that changes its data during the read is not missed.
+
+        The list and the descriptions are read one after the other. So a listed reader can lack a description for two
+        reasons, which a second read of the list tells apart:
+
+        - It is still listed: it is new, and has not written its description yet. It is left out, and only counts for
+          `first_unnamed_token`. No member that has joined earlier is lost by that, since it still has its old reader.
+        - It has gone, and its member may have a new reader. The read begins again, with the new list.
+        """
         backend = self._server.current_renewer().participant_backend
         descriptions = dict(self._cached_descriptions)
         try:
             readers = self._readers(backend, connection)
             while undescribed := self._read_descriptions(backend, connection, readers, descriptions):
                 current_readers = self._readers(backend, connection)
-                # If the readers without a description are still there, they are new. So none of them is the
-                # only reader of a member that has joined earlier.
                 if undescribed <= current_readers.keys():
                     break
-                # A reader has gone, and its member may have a new one.
                 readers = current_readers
         except QueueConflictError as conflict:
             return GroupSnapshot({}, conflict=conflict)
