@@ -1,10 +1,16 @@
 """
 Lets an open ``atomic`` block of Django keep the locks under which it has written, until the transaction ends.
 
-Otherwise the next holder would read the rows from before the commit. Each grant (the object that an acquire returns)
-calls `on_acquire` and `before_release`. They compare the number of writes that each open block has made at the two
-moments. If it has grown, or the block has begun since the acquire, the block keeps the lock. Read locks are never
-kept, nor is a lock that is stored in the block's own SQLite file.
+Otherwise the next holder would read the rows from before the commit.
+
+A *grant* is the object that an acquire returns. Its `_hold` is the lock itself, which the grants of a re-entered lock
+share, and which is freed with the last of them. To *keep* a lock, a block takes a grant of its own. A grant is *lost*
+if the lock has ended without a release, as when its session expires; the block must then not commit.
+
+Each grant calls `on_acquire` and `before_release`. They compare the number of writes that each open block has made at
+the two moments. If it has grown, or the block has begun since the acquire, the block keeps the lock. A lock that admits
+a second holder of the same kind, such as a read lock, is never kept (see `excludes_same_kind`), nor is a lock that is
+stored in the block's own SQLite file.
 
 A coroutine counts as inside the blocks of the thread that waits for it in ``async_to_sync``. Nothing here waits for
 that thread: it may be busy with another task's work, which in turn may wait for this very lock.
@@ -107,9 +113,11 @@ class AtomicBlock(KeepingTransaction):
 
     def _validate(self, validate: Callable[[], None]) -> None:
         """
-        Wrap ``validate_no_broken_transaction``, in order to count a ``callproc`` as a write.
+        Wrap ``validate_no_broken_transaction``, in order to count a ``callproc`` as a write, although it bypasses
+        `_execute`.
 
         Each cursor of Django calls that method, however old the cursor is: within `_execute`, and before ``callproc``.
+        So a call outside `_execute` is taken for a ``callproc``.
         """
         validate()
         if not self._running_statements:
@@ -134,7 +142,8 @@ class AtomicBlock(KeepingTransaction):
     def _count_write(self) -> None:
         """Count a write. Raise `ConfigError` instead if a lock that is newer than MySQL's snapshot is still held."""
         if self._stale_grants:
-            # Drop the grants that are released, which empties `_hold_ref`, or that no transaction may keep.
+            # A grant no longer matters once it is released, which empties `_hold_ref`. Nor does that of a job or a
+            # leader, whose lock no transaction may keep.
             self._stale_grants = [
                 grant for grant in self._stale_grants if grant._hold_ref and grant._may_be_kept
             ]
@@ -170,10 +179,14 @@ class AtomicBlock(KeepingTransaction):
                     self._stale_grants.append(grant)
 
     def _limit_waits(self) -> None:
-        """Set the database's timeout for rows, if the block keeps a lock of which the program has no grant."""
+        """
+        Set the database's timeout for row locks, if the block keeps a lock that the program has released.
+
+        The program cannot see that such a lock is still held. The transaction that has the row may be waiting for it,
+        and the database cannot detect that deadlock, so the wait must not last forever. This is called before the
+        statements, and sets the timeout only if it is not in force yet.
+        """
         connection = self.connection
-        # The program has released such a lock, and cannot see that it is still held. A wait for a row may then be part
-        # of a deadlock, and must not last forever.
         if (
             self._row_timeout.needs_set
             and not (self.is_finished or connection.needs_rollback)
@@ -196,7 +209,12 @@ class AtomicBlock(KeepingTransaction):
     # --- its locks
 
     def _is_used_by_caller(self) -> bool:
-        """Return whether the calling thread is in this block, or the calling task is awaited by the block's thread."""
+        """
+        Return whether the calling thread is in this block, or the calling task is awaited by the block's thread.
+
+        If so, the caller's acquire takes over a lock that this block keeps. It would otherwise wait for its own
+        transaction.
+        """
         if (executor := _executor_of_task()) is None:
             # `hookable_atomic_blocks` returns this thread's connections that are inside an ``atomic`` block of the
             # program.
@@ -207,22 +225,23 @@ class AtomicBlock(KeepingTransaction):
 
     def keep(self, grant: TransactionGrant, writes_before: int | None) -> None:
         """
-        Keep a grant's lock if this block may have written under it. If the grant is lost, make the commit fail instead.
+        Just before a grant's release: keep its lock if this block may have written under it.
 
-        `writes_before` is the result of `count_writes` at the acquire. It is None if the block began after the acquire.
-        Such a block keeps the lock even if no write was seen, but a loss fails its commit only if one was.
+        `writes_before` is the result of `count_writes` at the acquire, or None if the block began after the acquire.
+
+        1. Do nothing if the block has ended, keeps the lock already, has not written since the acquire, or shuts out
+           the next holder by itself. With None, the block counts as having written.
+        2. If the lock is still held, keep it.
+        3. If it is lost, and the block has really seen a write, make the commit fail. A rollback to one of the
+           savepoints that are open now undoes the writes, and so lifts that.
         """
-        # A grant's `_hold` is the lock itself, which all grants of one owner share. The block needs to keep it only
-        # once.
         if self.is_finished or self.find_kept_lock(grant._hold):
             return
         if self.count_writes() == writes_before or self._excludes_holders(grant):
             return
         if grant._hold.loss() is None:
-            # This gives the block a grant of its own, so the program's release no longer frees the lock.
             self.keep_lock(grant)
         elif self._writes:
-            # `record_loss` makes the commit fail, unless one of the savepoints that are open now is rolled back first.
             savepoints = filter(None, list(self.connection.savepoint_ids))
             self.record_loss(grant, map(self.connection.ops.savepoint_rollback_sql, savepoints))
 
@@ -235,8 +254,8 @@ class AtomicBlock(KeepingTransaction):
         connection = self.connection
         if connection.vendor != "sqlite" or connection.is_in_memory_db():
             return False
-        # `_django_connection` is set if the lock is stored in that connection's database. So a fake store behaves as
-        # the real one.
+        # `_django_connection` is set if the lock is stored in that connection's database, even if a test has replaced
+        # that store by a fake one, which has no file. So the fake behaves as the real one.
         if grant._django_connection is connection:
             return True
         return names_sqlite_file(connection.settings_dict, grant._sqlite_file)
@@ -265,9 +284,12 @@ class AtomicBlock(KeepingTransaction):
 
 
 def on_acquire(grant: TransactionGrant) -> None:
-    """At an acquire: record in the grant how many writes each of the caller's blocks has made so far."""
-    # Only a lock whose holder may block a second acquire of the same kind is kept. Others, such as read locks, never
-    # are.
+    """
+    At an acquire: record in the grant how many writes each of the caller's blocks has made so far.
+
+    Django's connections belong to a thread. So a task under ``async_to_sync`` leaves the counting to the thread that
+    waits for it, which does it before the task's next query, and fills the grant's dict then.
+    """
     if not grant._spec.excludes_same_kind:
         return
     blocks: dict[AtomicBlock, int] = {}
@@ -276,7 +298,6 @@ def on_acquire(grant: TransactionGrant) -> None:
         _record_write_counts(grant, blocks, grant._hold.grant_count)
         return
     with suppress(RuntimeError):  # the ``async_to_sync`` that has started this task has returned
-        # The waiting thread runs this before the task's next query.
         executor.submit(_record_write_counts, grant, blocks, grant._hold.grant_count)
 
 
@@ -286,20 +307,25 @@ def _record_write_counts(
     """
     Store the write count of each of this thread's blocks in `write_counts`, and check the blocks' snapshots.
 
-    `grant_count` is how many grants the owner had on the lock just after the acquire.
+    `grant_count` is how many grants shared the lock just after the acquire. With more than one, this was a re-entry:
+    the lock is older than this acquire, so a snapshot that exists now need not be older than the lock.
     """
     for connection in hookable_atomic_blocks():
         block = AtomicBlock.of(connection)
         write_counts[block] = block.count_writes()
-        if grant_count == 1:  # else the owner has re-entered its lock
+        if grant_count == 1:
             block.refuse_writes_if_stale(grant)
 
 
 def before_release(grant: TransactionGrant) -> None:
-    """Before a release: let each block that has written under the grant keep its lock."""
+    """
+    Before a release: let each block that has written under the grant keep its lock.
+
+    The candidates are the blocks that were open at the acquire, with their counts, and those that are open on this
+    thread now. Those that have begun since the acquire have no count, and get None.
+    """
     writes_at_acquire, grant._writes_at_acquire = grant._writes_at_acquire, None
     if grant._spec.excludes_same_kind and ((connections := hookable_atomic_blocks()) or writes_at_acquire):
-        # A block that has begun since the acquire has no count, and gets None.
         for block, writes in (
             dict.fromkeys(map(AtomicBlock.of, connections)) | (writes_at_acquire or {})
         ).items():

@@ -1,10 +1,11 @@
 """
 Reads locks for operators, including those of other programs that have no queue in their own directory.
 
-An ordinary lock is a directory with a *member*, a child znode, for each holder or waiter. This module presents three
-other layouts in the same form. In them, a *lease* is the znode of one holder of a semaphore.
+An ordinary lock is a directory with a *member*, a child znode, for each holder or waiter. A *dialect* is a library's
+format for these, and a *view* (`LockView`) has the members of one dialect at one path. This module presents three other
+layouts in the same form. In them, a *lease* is the znode of one holder of a semaphore.
 
-- kazoo's ``Semaphore`` has a child for each lease, and its waiters in the lock ``PATH-__lock__``.
+- kazoo's ``Semaphore`` has its limit as data, a child for each lease, and its waiters in the lock ``PATH-__lock__``.
 - Curator's semaphores have their leases in ``PATH/leases``, and their waiters in the lock ``PATH/locks``.
 - A *key* is a single ephemeral znode, which its session holds. Patroni and Kafka choose a leader that way.
 """
@@ -36,9 +37,8 @@ _LEASE_NAME = re.compile(r"[0-9a-f]{32}")
 #: In a tree, most ephemeral znodes only say that a process is there. Those with these endings count as keys.
 _KEY_NAME = re.compile(r"(leader|master|primary|controller|active|owner|lock|mutex)\Z", re.IGNORECASE)
 
-#: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing. The
-#: fields are the name's marker (such as ``lock-``), the kind of member, the sequence number and the *dialect*,
-#: which names a lock's format.
+#: Stand-ins for the parsed name of a member, for a kazoo lease and for a key. Their real names say nothing. The fields
+#: are the name's marker (such as ``lock-``), the kind of member, the sequence number and the dialect.
 _LEASE_PARSED_NAME = ParsedName("", "permit", 0, "kazoo")
 _KEY_PARSED_NAME = ParsedName("", "key", 0, "ephemeral")
 
@@ -76,13 +76,15 @@ def iter_all_locks(
     """
     Yield every lock under a path, in order of path, while the tree is still being read.
 
-    A lock is any directory that contains a member of a known lock library. If several dialects use it, there is a view
-    for each. kazoo's semaphores, keys, and semaphores without members count, too.
+    These are the directories with a member of a known lock library, kazoo's semaphores that have a lease, keys, and the
+    unused semaphores that `idle_limits` finds.
 
     Args:
         unreadable: gets the paths that these credentials may not list.
-        with_waiters: also read the waiters. Without this, long queues cost no extra time.
-        idle_limits: returns the limits that are stored in some znodes without children.
+        with_waiters: also read the waiters of ordinary locks. Without this, their queues cost no extra time. The
+            waiters of kazoo's semaphores are read in any case.
+        idle_limits: gets the paths of znodes without children, and returns the limits of those that are zkcoord's
+            semaphores, by path.
 
     Raises:
         ConnectionLostError: no answer in time, or the session ended.
@@ -124,7 +126,14 @@ def _read_keys(client: KazooClient, paths: list[str], deadline: Deadline) -> Ite
 def _kazoo_semaphores(
     client: KazooClient, batch: dict[str, list[str]], deadline: Deadline
 ) -> Iterator[LockView]:
-    """Yield the kazoo semaphores that have holders or waiters. `batch` has the children of some znodes by path."""
+    """
+    Yield the kazoo semaphores among the znodes in `batch`, which has their children by path.
+
+    Only a znode with a child that is named like a lease is examined, so a semaphore with only waiters is not found. A
+    UUID as a name proves little, so the znode must also have its lock for waiters. As ``zkcoord gc`` may have deleted
+    that, a number in its data, the limit, will do instead. A semaphore is left out if all its members have gone by the
+    time that they are read.
+    """
     leases = {path: names for path in batch if (names := [*filter(_LEASE_NAME.fullmatch, batch[path])])}
     # `read_each` sends the requests in batches, and yields each path with its future reply.
     for lock_path, reply in read_each(
@@ -132,7 +141,6 @@ def _kazoo_semaphores(
     ):
         path = lock_path.removesuffix(KAZOO_SEMAPHORE_LOCK_SUFFIX)
         waiter_names = reply_if_readable(reply, deadline, lock_path)
-        # `zkcoord gc` may have deleted the lock. Then the limit in the data is the only sign of a semaphore.
         if waiter_names is None:
             node = reply_if_readable(client.get_async(path), deadline)
             if node is None or not (node[0] or b"").isdigit():

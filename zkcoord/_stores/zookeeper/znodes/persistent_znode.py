@@ -127,9 +127,20 @@ class PersistentZnode(PersistentEntry):
         Keep the znode with `data`, or delete it if `data` is None. Runs until that work ends, or a newer request
         cancels it.
 
-        `done` gets the first outcome for the waiting caller: True once the znode has the data, whether the znode
-        existed after a delete, or an error. An outage and `AlreadyHeldError` are no outcomes, so the caller keeps
-        waiting. After an error, this keeps trying, unless the client is closed.
+        `done` gets the first outcome for the caller who has made the request: True once the znode has the data, whether
+        the znode existed after a delete, or an error. The errors are of four kinds:
+
+        - The client has ended: the coordinator is closed, its borrowed client is stopped, or the process exits. The
+          work ends, and a caller that still waits learns that at once; for a delete, it is no error. If nobody waits,
+          the program first gets time to restart its client.
+        - An outage. The caller keeps waiting.
+        - `AlreadyHeldError`. The caller keeps waiting too, since the znode of a killed process disappears with its
+          session.
+        - Any other refusal. The caller gets it at once.
+
+        After the last three, this tries again with growing pauses, since the server may accept the write later. The
+        last two are logged, unless the text repeats, and are stored in `_refused`: a caller whose timeout expires gets
+        that in place of `_timeout_error`.
         """
         tries = 0
         logged_text = ""
@@ -157,21 +168,16 @@ class PersistentZnode(PersistentEntry):
             except Exception as error:  # also unexpected ones, which would otherwise end this task silently
                 # Under gevent, a signal handler's exception can surface here. This passes it on to the program.
                 signals.forward_to_main_greenlet(error)
-                # The coordinator is closed, its borrowed client is stopped, or the process exits. A caller that still
-                # waits learns that at once. Otherwise the program gets time to restart its client.
                 if has_ended(self._coordinator):
                     if done.done() and await self._is_started_again():
                         continue
-                    # A closed client is only an error for a caller that sets data.
                     set_result_once(done, False if data is None else error)
                     return self._end("closed")
                 is_outage = isinstance(error, ConnectionLostError) and not isinstance(
                     error, LoginRefusedError
                 )
-                # A caller whose timeout expires gets `_refused`, unless it is None, in place of `_timeout_error`.
                 self._refused = None if is_outage else error
-                if self._refused is not None:  # keep trying: the server may accept it later
-                    # The znode of a killed process disappears with its session, so the caller waits for that.
+                if self._refused is not None:
                     if not isinstance(error, AlreadyHeldError):
                         set_result_once(done, error)
                     text = str(error) or repr(error)
@@ -209,17 +215,22 @@ class PersistentZnode(PersistentEntry):
         """
         Return whether `znode`, which was just read, is ours and has `data`. It is None if it does not exist.
 
-        If not, take one step towards that state, after which the caller must read again. If a successor has replaced
-        our znode, end the work instead.
+        If not, take one step towards that state and return False, after which the caller must read again. The cases
+        are:
 
-        Raises:
-            AlreadyHeldError: the znode is another client's, and this object does not take over.
-            QueueConflictError: the znode to replace has children, or an application's data.
+        1. Ours. Correct its data if that differs. If it belongs to an earlier session, with which it will disappear,
+           replace it instead.
+        2. Another client's, and this object does not take over. Raise `AlreadyHeldError`.
+        3. Another client's, where ours was seen before. A successor has taken the path over, so end the work.
+        4. Another client's, and ours was not seen. Take the path over, but raise `QueueConflictError` if that would
+           destroy children or an application's data.
+        5. Missing although its session lives, and this object takes over. The client that has deleted it may be a
+           successor that is about to create its own. Give that time, once for each czxid.
+        6. Missing otherwise. Create it.
         """
         session = Coordinator.of(self._coordinator).session_id if self.is_ephemeral else 0
         if znode is not None and self._is_ours(znode):
             self._czxid = znode.stat.czxid
-            # If our znode belongs to an earlier session, `_try_create` replaces it below.
             if znode.stat.ephemeralOwner == session:
                 if znode.data != data:
                     # Data that this object has never sent or written must be another client's edit.
@@ -236,20 +247,15 @@ class PersistentZnode(PersistentEntry):
             self._czxid = 0
             raise AlreadyHeldError(self.path, "another client has created this znode")
         elif znode is not None and self._czxid:
-            # Another client's znode stands where ours was seen: a successor has taken the path over.
             event = as_event("znode.replaced", path=self.path)
             log.warning("znode.replaced: another client has created %s", self.path, extra=event)
             self._end("replaced")
             return False
         elif znode is not None:
-            # Another client's znode is in the way, and ours was not seen here: take the path over. These checks raise
-            # if that would destroy children or an application's data.
             self._check_no_children(znode)
             if not self._may_be_from_predecessor(znode):
                 check_not_foreign(self.path, znode.data)
         elif self._takes_over and self._session == session and self._czxid not in (0, self._missed):
-            # Our znode is gone although its session lives: another client has deleted it, perhaps to create it again.
-            # Give that successor time, but only once for each czxid.
             self._missed = self._czxid
             await asyncio.sleep(SUCCESSOR_S)
             return False
@@ -296,7 +302,14 @@ class PersistentZnode(PersistentEntry):
         """
         Delete the znode if it is ours; return whether it was there. `znode` is what was just read, or None.
 
-        The delete is also sent if no znode was found, because the server may lag behind the leader.
+        A delete cannot name a czxid, so it could hit a successor's znode. How that is avoided depends on the session
+        that owns ours:
+
+        - As a rule, the delete is sent only while that session is the current one: after its end, the path may belong
+          to another client. It is sent even if no znode was found, because the server may lag behind the leader.
+        - If the znode was found under an earlier session, which was given up or has expired since the read, it is read
+          again, and deleted if it is still the same. Should it go just then, the delete can hit a successor's znode. A
+          successor that keeps its znode creates it again.
         """
         if znode is not None:
             if not self._is_ours(znode):
@@ -307,15 +320,11 @@ class PersistentZnode(PersistentEntry):
         if znode is not None and session not in (0, current_session):
             if session != self._session and znode.stat.czxid != self._czxid:
                 return False  # another client has created it, with the same data
-            # The znode's session was given up, or has expired since the read. So check that it is still the same znode.
-            # If it goes between the next read and the delete, the delete can hit another client's new znode. A client
-            # that keeps its znode creates it again.
             reread = await znodes.get_async(self.path, client=self._coordinator)
             if reread is None or reread.stat.czxid != znode.stat.czxid:
                 return False
             return await znodes.delete_async(self.path, session=current_session, client=self._coordinator)
-        # Delete only in the session that created the znode: after that, the path may belong to another client. With
-        # ``session=``, nothing is sent unless that is the current session; -1 allows any.
+        # With ``session=``, nothing is sent unless that is the current session. -1 allows any, for a persistent znode.
         await znodes.delete_async(self.path, session=session or -1, client=self._coordinator)
         # Whatever the delete has found, the znode counts as having been there, unless its session has ended.
         return session in (0, Coordinator.of(self._coordinator).session_id)
@@ -338,9 +347,11 @@ class PersistentZnode(PersistentEntry):
 
     def _may_be_from_predecessor(self, znode: Znode) -> bool:
         """
-        Return whether an earlier object of this kind may have created the znode, so that its data may be removed.
+        Return whether an earlier object of this kind may have created the znode, so that a takeover may destroy its
+        data.
 
-        An object that keeps an ephemeral znode cannot have created a persistent one.
+        A recipe's `_may_replace` decides by the data. Without it, any znode may be a predecessor's, except a persistent
+        one if this object keeps an ephemeral one.
         """
         if self._may_replace is not None:
             return self._may_replace(znode.data)
