@@ -119,7 +119,7 @@ def with_tcp_timeout(driver: str, options: Mapping[str, Any]) -> Mapping[str, An
 
 def timeout_hint_for(driver: str, options: Mapping[str, Any]) -> str:
     """
-    Return a hint for error messages on how to limit a connect that hangs; "" if `options` have a limit, or need none.
+    Return a hint for the log on how to limit a connect that hangs; "" if `options` have a limit, or need none.
 
     `driver` is empty if the user's own function connects, so that the driver is unknown. It is then treated as one of
     libpq, and the hint fits in any case: all drivers for threads call the setting ``connect_timeout``.

@@ -145,8 +145,8 @@ class QueueRequests:
         1. Build the member's data: a JSON object that describes the owner, or, for a lock that replaces kazoo's, only
            its `identifier`.
         2. Record the paths before anything is sent, so that an interrupted create is cleaned up.
-        3. Count them in the session's *budget*, which limits the bytes of the paths of its ephemeral znodes. Only the
-           first create can be refused: a waiter that creates its member again, as in a new session, keeps its share.
+        3. Count them in the session's *budget*, which limits the bytes of the paths of its ephemeral znodes. It can
+           refuse them, but a waiter that creates its member again, as in a new session, keeps its share.
         4. Return the requests. For a multi-lock, send them here instead, with the members in one transaction.
 
         If the create exceeds a size limit, post a `Stop` to the acquire, and return no requests.
