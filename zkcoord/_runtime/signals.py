@@ -128,7 +128,7 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
     * The main greenlet may always wait.
     * The hub must not: it is gevent's event loop, without which the work cannot continue.
     * A signal handler that has interrupted zkcoord's code in an own greenlet must not: the work may need that greenlet.
-    * A signal handler in any other greenlet has interrupted the user's code. It does wait, since it may exit next,
+    * Any other signal handler has interrupted the user's code. It does wait, since it may exit next,
       which would cut off the work. But with `is_awaited` it does not.
     * A caller outside a signal handler may wait.
 

@@ -206,8 +206,8 @@ class SqlParticipantBackend:
 
         Args:
             entry: the member's id (`owner`), its entry in the list (`new`) and its description (`data`).
-            match: a text that an existing list must contain. It occurs only in lists of the caller's kind of lock and
-                number of permits.
+            match: a text that an existing list must contain. It occurs only in lists of the caller's kind of lock, and
+                of its number of permits if it names one.
             header: the header of a new list. If it is empty, no list is begun.
             condition: an existing list must have room. Each occurrence of a string from `costs` in the list has that
                 string's cost, and the sum must not exceed `max_cost`.

@@ -4,8 +4,8 @@
 These stores keep each lock for a limited time, its *lease*, which the holder renews. They have no tree: a path is only
 a name, and the locks under a *root* are found by their prefix.
 
-A *member* is one holder or waiter of a lock. A semaphore's *limit* is its number of permits, which is stored even while
-it has no members. A *record* is data that a recipe stores, and belongs to a lock: the records of the job at ``PATH``
+A *member* is one holder or waiter of a lock. A semaphore's *limit* is its number of permits, which can be stored even
+without members. A *record* is data that a recipe stores, and belongs to a lock: the records of the job at ``PATH``
 belong to ``PATH/lock``. So do those of a *partitioner*, which shares out parts of some work among processes. A
 *reservation* is a lock whose *places* are records that are held by names instead of processes. Its callers wait in the
 queue of an ordinary lock, its *queue lock*. Before that, a caller that must wait takes a *name lock*, so that only one
@@ -314,9 +314,9 @@ class LeaseAdmin(BaseAdmin):
         """
         Yield the held locks under `root`, except name locks, which are internal.
 
-        A `LockFinder` finds their paths. One that is made for a listing that `is_repeated` keeps the cost of further
-        listings independent of the user's own data, so it is reused from then on. Otherwise each listing gets a new
-        one.
+        A `LockFinder` finds their paths. One that is made for a listing that `is_repeated` can keep the cost of
+        further listings independent of the user's own data, so it is reused from then on. Otherwise each listing gets a
+        new one.
         """
         if self._finder is None or not self._is_repeated:
             store = self.server.current_renewer().store
