@@ -118,7 +118,12 @@ _FIELDS: dict[int, tuple[JuteField, ...]] = {
 
 
 def encode_file_header(file_identity: int) -> bytes:
-    """Return the header of a log file. `file_identity` is a number that distinguishes the file from its copies."""
+    """
+    Return the header of a log file.
+
+    `file_identity` is made from the file's inode number. A copy has the same header but another inode, so a reader can
+    tell it from the original.
+    """
     return FILE_HEADER.pack(_MAGIC, _VERSION, file_identity)
 
 
@@ -284,9 +289,13 @@ class LogReader:
         """
         Return whether later entries prove that the unreadable bytes at `end` are damage to acknowledged transactions.
 
-        Call this after `transactions` has ended. It searches the remaining bytes for an intact entry with a plausible
-        zxid. In a real server's log, any such entry is proof. In zkcoord's, the entry must also show that a new batch
-        began after the unreadable bytes.
+        The server calls this at its start, after `transactions` has ended and left `trailing_bytes`. With True it
+        refuses to start, unless `is_copied_while_written` explains the bytes. With False they can be an incomplete last
+        write, which is safe to drop.
+
+        It searches the remaining bytes for an intact entry with a plausible zxid. In a real server's log, which has no
+        batches, any such entry counts as proof. In zkcoord's, the entry must also show that a new batch began after the
+        unreadable bytes, since these were then synced.
         """
         offset = self.end + 1
         data_end = self.end + self.trailing_bytes()
@@ -310,7 +319,12 @@ class LogReader:
         return False
 
     def is_copied_while_written(self) -> bool:
-        """Whether zeros follow up to the end of a page, as in a copy that was made while the file grew."""
+        """
+        Return whether zeros follow `end` up to the end of its page, as in a copy that was made while the file grew.
+
+        The copying program has then read that page before the server wrote the next entry, and later pages after that.
+        So if the file may be a copy, intact entries behind the zeros prove no damage.
+        """
         # Round up to a whole page. If the page ends within the next entry's checksum and length, all of these must be
         # zeros.
         page_end = -(-self.end // _PAGE_BYTES) * _PAGE_BYTES

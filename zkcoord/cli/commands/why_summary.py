@@ -2,15 +2,20 @@
 The sentences that end the tables of `zkcoord why` and `deadlocks`. They claim only what is known. No I/O.
 
 A `Summary` has sentences, a hint about what to do, and a command for that. A *member* is a holder or waiter in a lock's
-queue. A *chain* is the list of members that block a lock, directly or through further locks; each is a `WaitLink`. A
-*cycle* is a deadlock, in which each step is a waiter and the member that blocks it.
+queue. A *chain* is the list of members that block a lock, directly or through further locks. Each is the `holder` of a
+`WaitLink`, even if it is only a waiter ahead; its `holds` tells which. A *cycle* is a deadlock, in which each step is a
+waiter and the member that blocks it.
 
-On Redis and SQL, a holder has a *lease*: the time for which the store keeps its lock without a renewal. A *reservation*
-has *places*, which are held by names instead of processes. A *key* is a single ephemeral znode that another program
-uses as a lock. A *pause* is a record that blocks a reservation or a rate limit.
+An *owner* is the thread, task or name for which a lock is acquired. The store records owners, but not which code must
+end before a holder releases its lock. So if the holder's process waits for another lock as another owner, that wait is
+*uncertain*: it may or may not delay the holder. A deadlock through such a wait is only *possible*.
 
-To *break* a lock is to take it from its holder, and to *revoke* it is to ask the holder for its release. An *owner* is
-the thread, task or name for which a lock is acquired.
+To *break* a lock is to take it from its holder, and to *revoke* it is to ask the holder for its release. On Redis and
+SQL, a holder has a *lease*: the time for which the store keeps its lock without a renewal. A *key* is a single
+ephemeral znode that another program uses as a lock.
+
+A *reservation* has *places*, which are held by names instead of processes. A *rate limit* allows so many *starts*, that
+is, calls of some vendor's service, in each of its time *windows*. A *pause* is a record that blocks either.
 """
 
 import math
@@ -49,11 +54,19 @@ def summarize_chain(
     """
     Return the summary that says who blocks a lock, and what to do about it.
 
-    It names the first of these that exists: a holder that waits, but is about to lose its lock; a deadlock; or the
-    members at the end of the chain, which wait for nothing.
+    It names the first of these that exists:
+
+    1. Holders that wait, but are about to lose their lock. What they wait for does not matter, since the loss frees the
+       lock and ends any deadlock through it.
+    2. A deadlock.
+    3. The members at the end of the chain, which wait for nothing, and so keep all the others waiting.
+    4. Nobody, if each member waits although no deadlock is known.
+
+    The members of case 1 or 3 are the *blockers*. They block only "perhaps" if another link has an uncertain wait,
+    since the chain leads to them through the waits of the other links.
 
     Args:
-        links: the result of `follow_waits`, with the states of the clients; not empty.
+        links: the chain, which begins with the lock's own holders, with the states of the clients; not empty.
         now: the time up to which ages are calculated.
         has_waiters: whether anybody waits for the lock.
         is_complete: whether all other locks were read, so that no wait can be missing.
@@ -62,9 +75,8 @@ def summarize_chain(
     # link returns to a process in a deadlock, and is False if that deadlock is only possible.
     first_visits = [link for link in links if link.earlier_step is None]
     deadlock_links = [link for link in links if link.is_deadlock_certain is not None]
-    # The waits of a holder that is about to lose its lock block nobody for long, and its deadlock ends.
     blockers = [link for link in first_visits if link.waits_for and _is_losing_lock(link.holder)]
-    # The chain may have first reached the process of a broken holder at another of its locks.
+    # A broken holder is no first visit if the chain has reached its process before, at another of its locks.
     blockers = blockers or [link for link in deadlock_links if _is_broken(link.holder)][:1]
     if not blockers and deadlock_links:
         return _summarize_deadlock(deadlock_links)
@@ -72,11 +84,9 @@ def summarize_chain(
     if not blockers:
         sentence = "Each of these processes waits for a lock, but no deadlock is known."
         return Summary((sentence,), "check again in a moment", command_for("why", links[0].holder))
-    # Those that are about to lose their lock come first.
+    # Those that are about to lose their lock come first, since the hint is chosen for the first blocker.
     blockers.sort(key=lambda link: not _is_losing_lock(link.holder))
     blocker_set = set(blockers)
-    # A wait is uncertain if it belongs to another owner, and so perhaps not to the holder's work. The chain from the
-    # lock to the blockers leads through the waits of the other links.
     if any(link.is_wait_uncertain for link in links if link not in blocker_set):
         opening = "Perhaps blocked by"
     elif has_waiters or blockers[0].holder.path != links[0].holder.path:
@@ -145,8 +155,8 @@ def _status_text(link: WaitLink, now: datetime, is_complete: bool) -> str:
         return f"is ahead in the queue of {path}"
     age = views.age_s(holder, now)
     held_text = f"holds {path}" if age is None else f"has held {path} for {views.held_text(holder, now)}"
-    # "waits for no lock" is only certain if all locks were read. `possibly_waits_for` has the locks for which the
-    # holder's process waits, although perhaps not for the holder's work.
+    # "waits for no lock" is only certain if all locks were read. It is not said if `possibly_waits_for` is set, which
+    # has the locks for which the holder's process has uncertain waits.
     caveat = "" if is_complete or link.possibly_waits_for else " among those that were read"
     if client.state == "alive":
         held_text = f"is alive and {held_text}"
@@ -222,7 +232,8 @@ def summarize_cycles(cycles: Sequence[tuple[DeadlockEdge, ...]]) -> Summary:
     """
     Return the summary that says how to end one of these deadlocks.
 
-    It prefers a cycle without a broken lock, then a certain cycle, then the first.
+    It prefers a cycle without a broken lock, since one with such a lock ends by itself with that lease. Next it prefers
+    a certain cycle, and then the first.
     """
     # A step is exact if its wait is certain, not only possible.
     are_certain = [all(step.is_exact for step in cycle) for cycle in cycles]
@@ -271,8 +282,11 @@ def summarize_rate_limit(rate_limit: RateLimitMember, waiters: Sequence[Member])
     """
     Return the summary of a rate limit: the starts that each time window has used, the waiters, and any pause.
 
-    It never advises to free the starts, which would break the vendor's limit. A rate limit is stored as a reservation,
-    and `waiters` are in that reservation's queue, which a caller of this release passes only to create the record.
+    It never advises to free the starts, which would break the vendor's limit.
+
+    A rate limit is stored as a reservation, and `waiters` are in that reservation's queue. Callers normally wait
+    outside it, and enter it only briefly, to create the one record that has all starts. So a waiter there is probably
+    an old client, which takes a place for each start, and gets none while that record exists.
     """
     if rate_limit.error is not None:
         sentences = [f"Nothing starts, because {rate_limit.error}."]

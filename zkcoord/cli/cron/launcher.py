@@ -1,12 +1,14 @@
 """
 The launcher: a process that forks a supervisor for each run of ``zkcoord cron``.
 
-A *supervisor* is the process that starts a job's command, and terminates it before its lock expires. The *link* is the
-socket over which a run talks to its supervisor.
+``zkcoord cron`` runs the jobs of a crontab on several hosts. A *run* is one host's attempt at one scheduled time of a
+job, and starts the job's command only if it gets the job's lock. A *supervisor* is the process that starts that
+command, passes signals on to it, and terminates it before the lock expires. The *link* is the socket over which a run
+talks to its supervisor.
 
-``zkcoord run`` forks its supervisor before it has threads. ``cron`` needs supervisors long after that, and a process
-with threads cannot fork safely. So it forks the launcher first, and sends it three descriptors for each run: the
-supervisor's end of the link, and the run's stdout and stderr.
+``zkcoord run``, which runs one command under a lock, forks its supervisor before it has threads. ``cron`` needs
+supervisors long after that, and a process with threads cannot fork safely. So it forks the launcher first, and sends it
+three descriptors for each supervisor: that one's end of the link, and the run's stdout and stderr.
 """
 
 import os
@@ -67,7 +69,11 @@ class Launcher:
 
 
 class LaunchedLink(supervisor.SupervisorLink):
-    """The link to a supervisor that starts at the link's first use, since most hosts only wait for another's run."""
+    """
+    A run's link, whose supervisor is started only when `socket` is first used.
+
+    Most runs never need a supervisor: another host has the job's lock, and they only wait for that host.
+    """
 
     def __init__(self, launcher: Launcher, output: PrefixedOutput) -> None:
         # The base class's constructor is not called, since it would fork a supervisor from this process.
@@ -81,7 +87,11 @@ class LaunchedLink(supervisor.SupervisorLink):
         return self._launcher.launch(self._output)
 
     def close(self) -> None:
-        """If a supervisor was started, make it exit, and wait a limited time for that. It kills a running command."""
+        """
+        If a supervisor was started, make it exit, and wait a limited time for that.
+
+        A supervisor exits when its link is closed, and first kills the command if that still runs.
+        """
         # `cached_property` stores its value there at the first use.
         if "socket" in vars(self):
             with self.socket, suppress(OSError):
@@ -100,7 +110,8 @@ def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
     try:
         os.setsid()  # so that a terminal's signals reach only `cron`, which passes them on once
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        # With SIGCHLD ignored, the kernel reaps the supervisors.
+        # `FORWARDED_SIGNALS` are those that `cron` passes on to the commands; they must not end the launcher. With
+        # SIGCHLD ignored, the kernel reaps the supervisors.
         for number in (*FORWARDED_SIGNALS, signal.SIGCHLD):
             signal.signal(number, signal.SIG_IGN)
         # Receive one byte and three descriptors. There are none once the other end is closed.
@@ -116,14 +127,22 @@ def _serve(requests: socket.socket, ignored: frozenset[int]) -> NoReturn:
 
 
 def _supervise(descriptors: list[int], ignored: frozenset[int]) -> NoReturn:
-    """In a child of the launcher: become a supervisor. `descriptors` are its link, its stdout and its stderr."""
+    """
+    In a child of the launcher: become a supervisor. `descriptors` are its link, its stdout and its stderr.
+
+    `Supervisor` needs a process group to which it returns the terminal after the command. It gets the launcher's, as a
+    mere formality: since `setsid`, these processes have no terminal.
+
+    USR1 and USR2 reload other cron daemons, so an operator may send them to ``cron``, which passes them on. By default
+    they would kill the running commands. With `needs_handler`, they reach only those processes of a shell command line
+    that have a handler for them.
+    """
     try:
         link, *streams = descriptors
         os.set_inheritable(link, False)
         for number, stream in enumerate(streams, 1):
             os.dup2(stream, number)
             os.close(stream)
-        # With `needs_handler`, USR1 and USR2 reach only those processes of a shell command line that handle them.
         # `Supervisor.run` exits the process, so the exit code below means an error.
         supervisor.Supervisor(socket.socket(fileno=link), os.getpgrp(), ignored, needs_handler=True).run()
     finally:

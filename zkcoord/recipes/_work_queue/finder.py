@@ -3,16 +3,18 @@
 Finds the next free item of a work queue and claims it, or waits until there is one.
 
 Items are znodes in ``PATH/items/PRIORITY``. A *claim* is an ephemeral znode with the item's name in
-``PATH/claims``, which gives the item to one consumer. Claims are written under a read lock that all consumers
-share. An item is *free* if it has no claim and its delay has passed.
+``PATH/claims``, which gives the item to one consumer. An item is *free* if it has no claim and its delay has
+passed. Claims are written under a read lock that all consumers share. A consumer that loses that lock loses its
+claims, and an operator who has the write lock keeps all consumers from claiming.
 
-A *listing* is the cached and watched list of a directory's children. A *claimer* is one call that searches for an
-item. A *pool* is the workers of one call of the queue's ``run``. An *old item* is one that version 1 of the queue
-has put directly into ``PATH/items``.
+A *listing* is the cached and watched list of a directory's children. It is *outdated* once a change is known, and
+*due* when it should be read again: soon after a change, and regularly without one. Its `read` asks the server only
+if it is due, or is older than the time that `read` is given.
 
-A listing is *outdated* once a change is known, and *due* when it should be read again: soon after a change, and
-regularly without one. To *ack* a claim is to finish its item. To *nack* it is to end the claim without that. An item
-that has used up its attempts is moved to the *dead letters*.
+A *claimer* is one call that searches for an item. A *pool* is the workers of one call of the queue's ``run``. An
+*old item* is stored in the queue's earlier format, directly in ``PATH/items``, with its claim as its child. To
+*ack* a claim is to finish its item. To *nack* it is to end the claim without that. An item that has used up its
+attempts is moved to the *dead letters*.
 """
 
 import os
@@ -89,8 +91,13 @@ class ItemFinder:
         """
         Wait for a free item, and claim it.
 
+        Each pass searches twice. The cached listings come first, since they usually need no request. But their
+        watch events may still be on the way, so the second search uses listings that are newer than this call. Then
+        the claimer sleeps until it is woken, or a listing or a delayed item is due.
+
         Raises:
-            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised instead.
+            WaitTimeoutError: no item was claimed in time. Without a connection, the client's error is raised
+                instead.
         """
         began = clock.now()
         deadline = Deadline(timeout)
@@ -109,7 +116,6 @@ class ItemFinder:
                 claimer.join()
                 searched_at = clock.wall()
                 try:
-                    # Search in the cached listings first, and then in listings that are newer than this call.
                     if claimed := self.claim_first_free(claimer, cached_search_deadline, 0.0):
                         return claimed
                     cached_search_deadline = search_deadline
@@ -117,7 +123,8 @@ class ItemFinder:
                     if claimed := self.claim_first_free(claimer, search_deadline, began):
                         return claimed
                 except (AcquireTimeoutError, ConnectionLostError) as error:
-                    # A timeout or an outage is retried, and is reported below once the deadline has passed.
+                    # A timeout or an outage is retried, and is reported below once the deadline has passed. A
+                    # refusal by the server is raised as it is.
                     if error.is_passing_refusal or isinstance(error, LoginRefusedError):
                         raise
                 if deadline.is_over:
@@ -135,11 +142,10 @@ class ItemFinder:
             claimer.leave()
 
     def try_claim(self) -> ItemClaim | None:
-        """Claim a free item; return None if there is none."""
+        """Claim a free item; return None if there is none. This searches twice, as one pass of `claim` does."""
         began = clock.now()
         deadline = Deadline(DEFAULT_TIMEOUT_S)
         claimer = Claimer(self.waiters)
-        # Search in the cached listings first, and then in listings that are newer than this call.
         if claimed := self.claim_first_free(claimer, deadline, 0.0):
             return claimed
         return self.claim_first_free(claimer, deadline, began)
@@ -171,9 +177,11 @@ class ItemFinder:
 
     def claim_first_free(self, claimer: Claimer, deadline: Deadline, since: float) -> ItemClaim | None:
         """
-        Claim the first free item; return None if there is none.
+        Claim the first free item; return None if there is none. Pools call this directly, and do their own waiting.
 
-        It retries after a lost connection or a refusal until the deadline, and after a loss of the read lock.
+        It repeats `_find` after a lost connection or a refusal until the deadline, and after a loss of the read
+        lock or of the queue's directories. If the queue was closed meanwhile, it removes the watches and releases
+        the read lock, which the search may have taken after the close.
 
         Args:
             since: only listings that began after this time are trusted. With 0, any listing that no watch has
@@ -229,23 +237,28 @@ class ItemFinder:
         """
         Search the priorities in order, and claim the first free item; return None if there is none.
 
-        Listings that are due, or began before `since`, are renewed first. Old items are converted on the way.
+        1. `revalidate` confirms in one round trip the listings that are due or older than `since`, but unchanged.
+           So the `read` calls below need not list those again.
+        2. Read the claims. Without the read lock, their listing must be newer than this call: after a loss of that
+           lock, this object's own claims are gone, and their items are free.
+        3. Read the priorities. Old items appear among them; convert those that nobody has claimed.
+        4. For each priority, read its items, and try to claim the free ones until that succeeds.
+
+        This consumer `is_alone` if cached listings are allowed, it has the read lock, and it has lost no race
+        lately. The changes are then probably its own, so it does not read the claims if it knows of none, nor items
+        among which it still knows a free one. If that guess is wrong, one claim fails.
         """
         call_options = self._layout.call_options(self._request_deadline(deadline))
         holds_read_lock = self._claims.holds_read_lock
         began = clock.now()
-        # Without competing consumers, the changes are this object's own, so some listings can be skipped. If that
-        # guess is wrong, one claim fails.
         is_alone = not since and holds_read_lock and began >= self._contended_until
-        # One round trip confirms the listings that are old but unchanged. Each `read` below then lists only if it
-        # must.
         ChildrenCache.revalidate(self._all_listings(), since, self._shared_revalidation, **call_options)
-        if not holds_read_lock:  # after a loss of the lock, this object's own claims are gone
+        if not holds_read_lock:
             ChildrenCache.revalidate([self._claims_listing], began, self._shared_revalidation, **call_options)
         if self._claims_listing.names or not is_alone:
             self._claims_listing.read(since if holds_read_lock else began, **call_options)
         self._priorities.read(since, **call_options)
-        # This converts the old items that nobody has claimed, and returns whether any old item is gone now.
+        # The result says whether any old item is gone now, so that the listings are outdated.
         if move_old(
             self._path, "items", self._priorities.names, self._layout.client, call_options["timeout"]
         ):
@@ -281,6 +294,14 @@ class ItemFinder:
         """
         Claim one item. Return None if another consumer or thread has it, or it is gone or has no attempt left.
 
+        1. Get the read lock, and enter the claim in `_pending_claims`, so that this object's other claimers skip
+           the item.
+        2. Leave the waiters, which wakes the next one to search while this claim is written. Before step 1, that
+           waiter would pick the same item.
+        3. Write the claim. If it fails, other consumers probably try the same items, so `_spread` doubles. Each
+           success shrinks it, so that items are taken in order again.
+        4. Whatever the outcome, count the item as claimed until the next listing, so that the search moves on.
+
         If the server refuses the claim because of permissions or the like, log that, skip the item from now on, and
         return None. A pool that may write no claims at all gets the `ConfigError` instead.
         """
@@ -302,10 +323,9 @@ class ItemFinder:
             if self._pending_claims.setdefault(entry.name, claimed) is not claimed:
                 return None
             if len(self._pending_claims) < MAX_CONCURRENT_CLAIMS:
-                # Leaving the waiters wakes the next one. Do so only now, or that waiter would pick the same item.
                 claimer.leave()
             if not self._claims.try_claim(claimed, deadline, is_race=self._spread > 1):
-                self._spread = min(2 * self._spread, MAX_SPREAD)  # other consumers try the same items
+                self._spread = min(2 * self._spread, MAX_SPREAD)
                 self._contended_until = clock.now() + RELIST_INTERVAL_S
                 return None
             self._spread = max(1, self._spread * 9 // 10)
@@ -327,8 +347,6 @@ class ItemFinder:
         finally:
             if self._pending_claims.get(entry.name) is claimed:
                 try:
-                    # Whatever the outcome, the item counts as claimed until the next listing, so the search moves
-                    # on.
                     self._claims_listing.set_present(entry.name, is_present=True)
                 finally:
                     del self._pending_claims[entry.name]

@@ -1,13 +1,16 @@
 """
 Builds the errors for an acquire on ZooKeeper that has failed, and for other requests that time out or are refused.
 
-Locks for threads and for asyncio share these functions. A *coordinator* has the kazoo client and its session,
-and knows the state of the connection. A *passing refusal* is a transient error of the server, such as
-overload: the same request may succeed later.
+Locks for threads and for asyncio share these functions. A *coordinator* has the kazoo client and its session, and knows
+the state of the connection. It may have *borrowed* that client from the program. A *passing refusal* is a transient
+error of the server, such as overload: the same request may succeed later.
 
-`Coordinator.error_for` returns the error that fits that state: the coordinator is closed, the login is refused, no
-server answers, or a reply was only late. If it is given an error, it returns that one as long as the coordinator is
-open and the servers answer. An acquire's *spec* has the lock's paths and options.
+The method `Coordinator.error_for`, unlike this file's `error_for`, returns the error that fits the connection's state:
+the coordinator is closed, the login is refused, no server answers, or a reply was only late. If it is given an error,
+it returns that one as long as the coordinator is open and the servers answer.
+
+An acquire's *spec* has the lock's paths and options. Its *owner* is the thread, task or name that it acquires for, and
+a *hold* is a lock that an owner has.
 """
 
 from typing import assert_never
@@ -83,6 +86,16 @@ def error_for(
 ) -> ZkCoordError:
     """
     Return the error to raise for an acquire that has ended with `outcome` after `waited_s` seconds, without the lock.
+
+    A timeout is blamed on the first of these that applies, so that the message names the right remedy:
+
+    1. A closed coordinator, a refused login or an outage.
+    2. A busy lock. The acquire has waited for another acquire of the same owner (`has_waited`), or others were ahead in
+       its last listing (`position`). Those do not explain the timeout of a non-blocking acquire (`is_try`), which does
+       not wait for them.
+    3. A session that is not yet proven alive.
+    4. This process, if its other acquires have used up the time (`was_delayed_locally`).
+    5. A late reply.
     """
     spec = acquire.spec
     match outcome:
@@ -116,14 +129,11 @@ def error_for(
             return already_held
         case m.Stopped(m.Refused(refused_path, error)):
             refusal = refusal_error(refused_path, error, coordinator)
-            # If others were ahead at first, the server had let the acquire wait. Loops that retry a refusal only for
-            # what has worked before read this flag.
+            # If others were ahead at first, the server had let the acquire wait, so the credentials have worked. With
+            # this flag, a recipe's background work retries after the refusal, instead of ending.
             refusal._follows_success = bool(acquire.first_position)
             return refusal
         case m.Stopped(_, position):  # the timeout has passed
-            # `has_waited` means a wait for another acquire of the same owner. `position` is how many were ahead in the
-            # last listing, but a non-blocking acquire (`is_try`) does not wait for those. If nobody was ahead, the
-            # acquire has only waited for a proof that the session is alive.
             was_lock_busy = acquire.has_waited or (bool(position) and not acquire.is_try)
             known_cause = (
                 _busy_error(acquire, waited_s, position)
@@ -131,8 +141,6 @@ def error_for(
                 else _unproven_session_error(acquire, coordinator)
             )
             timeout_error = coordinator.error_for(known_cause)
-            # `was_delayed_locally` means that other acquires of this process have used up the time. `explain_overload`
-            # then rewrites the error to name this process as the cause.
             if known_cause is None and acquire.was_delayed_locally and _is_late_reply(timeout_error):
                 return explain_overload(timeout_error, spec.display_path, waited_s, coordinator)
             return timeout_error
@@ -141,9 +149,10 @@ def error_for(
 
 def _unproven_session_error(acquire: ZkAcquire, coordinator: Coordinator) -> ConnectionLostError | None:
     """
-    Return the error for a timeout on a user's kazoo client whose session is not yet proven alive; else None.
+    Return the error for a timeout on a borrowed client whose session is not yet proven alive; else None.
 
-    zkcoord has not seen such a client connect, so its first lock has to wait for that proof.
+    A lock is safe only until its session could expire, so zkcoord must know when the servers have last heard from the
+    session. It has not seen a borrowed client connect, so that client's first lock has to wait for such a proof.
     """
     # The seconds that the proof takes; 0 once there is one.
     needs_s = acquire.session.session_deadline.unproven_s
@@ -171,7 +180,9 @@ def refusal_error(path: str, error: Exception, coordinator: Coordinator) -> ZkCo
     """
     Return the error to raise for a request about `path` that was refused with `error`.
 
-    A passing refusal is also remembered, so that `server_timeout_error` can name it.
+    A refused login concerns the whole connection, so the coordinator describes it. zkcoord's own errors are returned as
+    they are, and kazoo's get a message, with a remedy if one is known. A passing refusal is also remembered: its caller
+    may retry until it times out, and `server_timeout_error` then names the real cause.
     """
     if isinstance(error, LoginRefusedError | SessionClosedRequireSaslError):
         return coordinator.error_for()

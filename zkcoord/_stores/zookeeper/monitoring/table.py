@@ -1,14 +1,15 @@
 """
-A table of locks, with the members that were read. `zkcoord top` and the metrics exporter keep it between refreshes. No
-I/O.
+The table of locks that `zkcoord top` and the metrics exporter keep between refreshes. No I/O.
 
-A *member* is the znode of one holder or waiter, and a child of the lock's *directory*. The names of all members come
-from a listing, and already show who holds the lock. The caller then reads the data of the members that
-`members_to_read` returns. A *dialect* is the naming scheme that a library, such as Curator or kazoo, uses for members.
-A semaphore's *limit* is its number of permits.
+A *member* is the znode of one holder or waiter, and a child of the lock's *directory*. A *dialect* is the naming scheme
+that a library, such as Curator or kazoo, uses for members. A semaphore's *limit* is its number of permits.
 
-A member is read only once, because its description does not change. If there are too many new members for one refresh,
-holders are read first, then the first waiter of each lock.
+In a refresh, the caller:
+
+1. lists the directories, and passes the names to `put` or `drop`. The names already show who holds each lock.
+2. reads the members that `members_to_read` returns, and passes them to `add_members`. A member's data describe its
+   process, which does not change, so it is read only once. The time may not suffice for all, so holders come first.
+3. gets the results from `rows`, `queues` or `cycles`.
 """
 
 from collections import Counter
@@ -55,10 +56,13 @@ class LockRow:
     @cached_property
     def sessions_and_processes(self) -> tuple[SessionOrProcess, ...]:
         """
-        The session and the process of each member, and the `zkcoord run` processes around it, with repetitions.
+        The session and the process of each member that was read, with repetitions, for `LockTable.graph` to count.
 
-        It is empty if there are several members, and all that is known is their one common session. That session would
-        seem to wait for itself.
+        A member also counts for the processes of ``zkcoord run`` that have started its process, since those hold their
+        locks until that ends, and so wait whenever it does.
+
+        The result is empty if there are several members, and all that is known is their one common session. That
+        session would seem to wait for itself, although the members may belong to different threads.
         """
         identities: list[SessionOrProcess] = [("session", member.session) for member in self.members]
         identities += [
@@ -144,7 +148,11 @@ class _QueueMembers:
 
 
 class LockTable:
-    """The locks under one root. `is_never_stuck` says which paths to leave out of the `graph`. Not thread-safe."""
+    """
+    The locks under one root. Not thread-safe.
+
+    `is_never_stuck` says which paths to leave out of the `graph`, such as those at which idle workers wait for work.
+    """
 
     def __init__(self, is_never_stuck: Callable[[str], bool] = lambda path: False) -> None:
         self._is_never_stuck = is_never_stuck
@@ -242,7 +250,9 @@ class LockTable:
         """
         Return the wait-for graph of the locks that can be part of a deadlock.
 
-        Such a lock has several members, and a session or process of one of them occurs more than once in the table.
+        In a deadlock, each lock has a waiter behind another member, and each process both blocks and waits. So a lock
+        is left out unless it has several members, and a session or process of one of them occurs more than once in the
+        table.
         """
         if self._graph is None:
             rows = [row for row in self.rows() if not self._is_never_stuck(row.path)]
@@ -256,7 +266,9 @@ class LockTable:
         return self._graph
 
     def cycles(self) -> list[tuple[DeadlockEdge, ...]]:
-        """Return the possible deadlocks. The queues were read at different times, so check that they still exist."""
+        """
+        Return the possible deadlocks. The queues were read at different times, so the caller must confirm each one.
+        """
         if self._cycles is None:
             self._cycles = self.graph().cycles()
         return self._cycles

@@ -1,17 +1,20 @@
 """
 Keeps a program from waiting for a lock that it has lost itself, and that it still blocks.
 
-A *hold* is a lock that an owner has acquired, and its *members* are its znodes in the lock's queue. The
-*critical section* is the code that runs under the lock. A lost hold may be *retained*: it keeps its members until
-its critical section ends, so that no other client enters meanwhile.
+A *hold* is a lock that an *owner* (a thread, a task or a name) has acquired, and its *members* are its znodes in the
+lock's queue. The *critical section* is the code that runs under the lock. A lost hold may be *retained*: it keeps its
+members until its critical section ends, so that no other client enters meanwhile. `Hold.stop_retaining` ends that
+early, and has the members deleted in the background.
 
-A critical section may react to the loss by acquiring the lock again. If that acquire finds members ahead, the
-retention ends:
+A critical section may react to the loss by acquiring the lock again, and would then wait for its own end. So if an
+acquire finds members ahead, the retention ends:
 
-- at once if the acquire comes from the hold's owner, the critical section's thread or task, its ``on_lost``
-  callbacks, or a task that the critical section has started after it saw the loss;
+- at once if the acquire *acts for* the hold: it comes from the hold's owner, the critical section's thread or task, its
+  ``on_lost`` callbacks, or a task that the critical section has started after it saw the loss;
 - after `RETENTION_GRACE_S` for any other wait of this process that began after the loss was seen: the critical section
   may be waiting for that thread, and there is no way to find out.
+
+`QueueRequests` sends the requests of one acquire, and has that acquire, its session and its locks' directories.
 """
 
 from functools import partial
@@ -36,9 +39,9 @@ _POLL_S = 0.005
 
 def retained_holds_in(directory: str) -> list[tuple[ZkSession, Hold, str]]:
     """
-    Return (session, hold, member's path) for each hold of this process that is retained in a lock's directory.
+    Return (session, hold, member's path) for the holds in a directory that this process's critical sections retain.
 
-    Only the paths are compared, so a hold may be on other servers.
+    Only the paths are compared, so a hold may be on other servers than the caller's.
     """
     # A critical section is a tuple whose second item is the id of its process. A forked child ignores its parent's.
     return [
@@ -74,26 +77,28 @@ def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, sin
     """
     End the retention of the holds for which a waiting acquire might wait forever, at once or after `RETENTION_GRACE_S`.
 
-    `since` is when its wait began, and `queue_index` selects one of a multi-lock's queues. Each hold's member is
-    looked up first, to check that it is on the acquire's servers.
+    The acquire calls this when it has found a member ahead that it must wait for. `since` is when its wait began, and
+    `queue_index` selects the queue, since a lock on several paths has one for each.
+
+    This returns at once. It looks up each hold's member through the acquire's session, since a hold on other servers
+    blocks nothing here. If the member exists, a timer ends the retention, unless the acquire has ended by then.
     """
     session = queue_requests.session
     acquire = queue_requests.acquire
 
-    def on_stat(hold: Hold, moment: float, code: int, *_: object) -> None:
+    def on_stat(hold: Hold, stop_at: float, code: int, *_: object) -> None:
         def stop_retaining(_: float) -> None:
-            # The acquire is still running.
             if acquire in session.state.acquires:
                 hold.stop_retaining()
 
-        # Code 0 means that the member exists, and so is on the acquire's servers.
+        # Code 0 means that the member exists.
         if not code:
-            session.service.call_at(moment, stop_retaining)
+            session.service.call_at(stop_at, stop_retaining)
 
     for hold_session, hold, member in retained_holds_in(queue_requests.directories[queue_index]):
-        is_own = _acts_for_hold(hold, acquire, hold_session is session)
-        if is_own or hold.loss_seen_at <= since:
-            on_reply = partial(on_stat, hold, since if is_own else since + RETENTION_GRACE_S)
+        acts_for_hold = _acts_for_hold(hold, acquire, hold_session is session)
+        if acts_for_hold or hold.loss_seen_at <= since:
+            on_reply = partial(on_stat, hold, since if acts_for_hold else since + RETENTION_GRACE_S)
             # A request is an operation, its body, the reply's callback, and a watch or None. The session's background
             # thread reads `inbox`, so that thread calls `on_stat`.
             session.send_requests(
@@ -103,10 +108,13 @@ def stop_retaining_for_wait(queue_requests: QueueRequests, queue_index: int, sin
 
 def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, until: float) -> Procedure[bool]:
     """
-    After a non-blocking acquire has found the lock busy, end the retention of the caller's own holds.
+    After a non-blocking acquire has found the lock busy, end the retention of the holds that it acts for.
 
-    Wait until their members are deleted, and return whether to try again: False if there was no such hold, or
-    if the time `until` has come first.
+    Wait until their members are deleted, and return whether to try again: False if there was no such hold, or if the
+    time `until` has come first.
+
+    This is a generator, so that threads and tasks can both run it. To wait, it yields a deadline and the number of
+    replies that it expects. It is resumed with the next reply in `mailbox`, or with None at the deadline.
     """
     session = queue_requests.session
     has_freed_any = False
@@ -117,7 +125,6 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
             session.send_requests(
                 mailbox, [(protocol.EXISTS, protocol.pack_read(member), protocol.ignore_reply, None)]
             )
-            # Wait for one reply. The result is that reply, or None at the time `until`.
             mail = yield until, 1
             if mail is None:
                 return False
@@ -140,7 +147,12 @@ def stop_retaining_for_try(queue_requests: QueueRequests, mailbox: Mailbox, unti
 
 
 def caller_has_retained_hold(directory: str) -> bool:
-    """Whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this directory."""
+    """
+    Return whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this directory.
+
+    A recipe that skips locks with members asks this first. The caller can get such a lock, since its acquire ends the
+    retention.
+    """
     return any(
         hold_of_running_callback.get() is hold
         or members_seen_lost.get() == hold.members

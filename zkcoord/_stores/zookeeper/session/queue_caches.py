@@ -1,18 +1,23 @@
 """
 Lists long queues of semaphores and read/write locks from a cache, so that a session's waiters need not each read them.
 
-A *queue* is the children of a lock's directory, and each *member* in it is the znode of one holder or waiter.
-A `QueueCache` holds the names from one list. It drops members as they are deleted, and the directory's stat
-shows whether it is still current.
+A *queue* is the children of a lock's directory, and each *member* in it is the znode of one holder or waiter. A waiter
+needs a *list* of these names whenever the queue moves, to see whether it has the lock now. A semaphore's waiter also
+needs the *limit*: the number of permits, which is the directory's data.
 
-All of this runs on the session's service thread, which gets replies and watch events in the server's order. A
-*round* serves the waiters that have requested a list since the last round began:
+A `QueueCache` has the names from one list, and drops a member when its watch reports the delete. New members join
+behind, so a waiter need not know them. The directory's stat shows whether the cache has missed a delete or a new limit.
 
-1. Watch their members, and the members ahead of them. Each member is watched once.
-2. Read the directory's stat. If the cache is current, reply from it.
-3. Otherwise list the directory, which gives a new cache. So does a round that would have to watch many members.
+All of this runs on the session's service thread, which gets replies and watch events in the server's order. A *round*
+serves the waiters that have requested a list since the last round began:
 
-After any error, each waiter's own requests are sent, which report the error to it.
+1. Watch their members and the members ahead of them, unless these are watched already.
+2. Read the directory's stat. The events of all earlier deletes arrive before it. If the cache is current, reply from
+   it.
+3. Otherwise list the directory, which gives a new cache, and reply from that.
+
+A round begins at step 3 if it has no usable cache, or if step 1 would cost more than a list. If it ends without a
+cache, as after an error, each waiter's own requests are sent, so that the waiter handles the server's replies itself.
 
 A *mailbox* is the queue in which a waiting thread or task receives messages from other threads.
 """
@@ -207,8 +212,12 @@ class _CachedQueue:
         """
         Read the directory's data and children, make a new cache of them, and end the round.
 
-        The stat in the list's reply shows whether the limit in the data is still the same. There is no cache
-        if it is not, if the directory may be a job, or if its data do not fit the kind of lock.
+        There is no cache, and so the waiters read for themselves, if:
+
+        - the stat in the list's reply shows that the data have changed between the two reads, so that the limit is
+          outdated;
+        - the directory may be that of a scheduled job, which has a child with the name `JOB_LOCK_NAME`; or
+        - the data do not fit the kind of lock: a semaphore has a limit, and no other lock does.
         """
         self._misses += 1
         # At every third miss in a row, this lock's waiters bypass the cache for their next lists. The more misses, the
@@ -229,7 +238,6 @@ class _CachedQueue:
         def on_children(code: int, data: bytes, offset: int) -> None:
             children = () if code else protocol.unpack_children(data, offset)
             self._cache = None
-            # A scheduled job's znode has a child with the name `JOB_LOCK_NAME`. Only a semaphore has a limit.
             if not code and JOB_LOCK_NAME not in children and bool(limit) == self._has_limit:
                 stat = protocol.unpack_directory_stat(data, protocol.stat_offset_after_children(data, offset))
                 if stat.data_zxid == data_zxid:
