@@ -53,7 +53,7 @@ async def call_hook_async(hook: Callable[[SlotEnd], object], end: SlotEnd, timeo
     Call `hook` with `end`, and wait up to `timeout_s` seconds for it. An error or a timeout is logged.
 
     A plain function may block, and cannot be interrupted. So it runs in a new thread, which is left behind after
-    the timeout. If the hook's result is something that has yet to be run, that is run too, within the same timeout.
+    the timeout. A result that `run_to_end` can run is run too, within the same timeout.
     """
     deadline = clock.deadline_in(timeout_s)
     has_returned = OneShotEvent()

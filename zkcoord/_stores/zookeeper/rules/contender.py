@@ -388,7 +388,7 @@ class Contender:
            stores the caller's, and leads to another list. End if the limit is unusable: neither stored nor given, not
            the caller's, or below the weight.
         3. Decide for this queue. `_advance` acts once all queues have a decision.
-        4. If a semaphore's member is granted, notify the member behind it, in case that one thinks that it still waits.
+        4. If a semaphore's member is granted, notify the member behind it if that one may think that it still waits.
         """
         if event.prefix != self._prefix:
             return []
