@@ -1,22 +1,28 @@
 """
 Finds the ``with`` block that an exit belongs to, if one lock object is in several blocks at once.
 
-Each block has its own grant, which the exit must release. But Python does not tell ``__exit__`` which ``__enter__`` it
-belongs to. So each ``__enter__`` records a `WithBlock`, and `find_exiting_block` takes the first of these:
+Each block has its own *grant*, the result of its acquire, which the exit must release. But Python does not tell
+``__exit__`` which ``__enter__`` it belongs to. So each ``__enter__`` records a `WithBlock`, and `find_exiting_block`
+takes the first of these:
 
 1. The only open block.
 2. The block that the exiting frame itself has entered, as in a ``with`` statement.
-3. The block that was entered through the same *carriers*. These are the exit stacks, wrapping context managers and
-   generators on the call stack. They can carry a block to another thread or task, and end blocks in any order.
+3. The block that was entered through the same *carriers*. These are the generators, exit stacks and *wrappers* on the
+   call stack; a wrapper is a context manager whose methods call the lock's. Carriers can take a block to another thread
+   or task, and end blocks in any order.
 4. The newest block of the same *runner*, which is the thread or task.
 
-Rule 4 is a guess. It applies to a stack from ``pop_all()``, a wrapper with ``__slots__`` and an exit inside
-`asyncio.shield`. If one generator or coroutine function enters and exits *by hand*, that is without a
-``with`` statement, its calls can also be confused.
+Rule 4 is a guess. It is left for the cases in which the exit finds none of the block's carriers: ``pop_all()`` has
+moved the block to a new stack, a wrapper with ``__slots__`` allows no weak reference, or `asyncio.shield` runs the exit
+on another call stack.
 
-A `WithBlock` keeps neither its carriers alive nor any frame, since dropping one may be what ends the block.
-So a frame is identified by its *call site*: its address and its code. A later call of the same function can
-get the same address, and much of this module deals with that.
+Code can also enter and exit *by hand*, that is without a ``with`` statement. If a generator or coroutine function does
+so, the blocks of two of its calls can be confused. A *helper* is a function that calls whichever method it is given, so
+that one call of it enters and another exits, at the same instruction.
+
+A `WithBlock` keeps neither its carriers alive nor any frame, since dropping one may be what ends the block. So a frame
+is identified by its *call site*: its address and its code. A later call of the same function can get the same address,
+and much of this module deals with that.
 """
 
 import sys
@@ -51,15 +57,17 @@ class WithBlock:
 
     Attributes:
         entered_by: the thread or task that has entered the block.
-        exit_watch: cleans up if Ctrl-C skips the exit, for as long as it is kept here. For threads, only a
-            ``with`` statement has one.
-        leaving: under the key "by", the first thread or task that has begun to leave the block. It is a dict
-            because `setdefault` is atomic.
+        exit_watch: an object that cleans up if Ctrl-C skips the exit, for as long as it is kept here. It exists only if
+            a thread has entered with a ``with`` statement, and so also shows that. For ``__aenter__``, nothing shows
+            whether a statement has called it.
+        leaving: under the key "by", the first thread or task that has begun to leave the block. It is a dict because
+            `setdefault` is atomic.
         call_site: the frame that has entered the block; None if C code has.
         instruction: the offset at which that frame was; None if it is known not to be at a ``with`` statement.
-        carriers: the carriers on the stack when the block was entered, the innermost first. Not recorded for
-            an ordinary ``with`` statement of a thread.
-        within: the task or greenlet within the thread, for a block that a thread has entered in another way.
+        carriers: the carriers on the stack when the block was entered, the innermost first. Not recorded for an
+            ordinary ``with`` statement of a thread.
+        within: the task or greenlet in which a thread has entered the block, if it has done so by hand or through a
+            wrapper or stack. It tells apart the blocks of one runner.
     """
 
     call_site: CallSite | None = None
@@ -103,12 +111,13 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
     """
     Return the key of the block that an exit ends, in a list. The list is empty if no block matches.
 
-    Call this directly in the exit method, whose caller it inspects. The same thread or task may call it again
-    and gets the same result. No other thread or task gets that block any more.
+    Call this directly in the exit method, whose caller it inspects. The rules rank the blocks, and the runner claims
+    the best one that no other runner has claimed, so that two exits never end the same block. The runner itself may
+    call this again, as after a Ctrl-C in its exit method, and gets the same result.
 
     Args:
-        open_blocks: the open blocks, oldest first, each under a key such as its grant. Other threads may
-            change the dict meanwhile.
+        open_blocks: the open blocks, oldest first, each under a key such as its grant. Other threads may change the
+            dict meanwhile.
         runner: the thread or task that exits.
         may_exit_any: if no rule applies, take the newest block, whoever has entered it.
     """
@@ -129,7 +138,6 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
             (key_by_block[block], block) for block in (matches + newest_first if may_exit_any else matches)
         ]
     for key, block in candidates:
-        # Claim the first block that no other thread or task has claimed.
         if block.leaving.setdefault("by", runner) == runner:
             return [key]
     return []
@@ -149,30 +157,31 @@ def _blocks_of_frame(blocks: list[WithBlock], runner: object, frame: FrameType |
     """
     Apply rule 2: return the blocks that the exiting `frame` has entered itself, in the order of `blocks`.
 
-    Blocks of earlier frames at the same address are left out, as far as they can be recognised.
+    A block with this frame's call site may also belong to an ended frame at the same address. Two signs show that:
+
+    1. The block was entered at the very instruction that exits now, which a ``with`` statement never does. Either a
+       loop in this frame does both, or two calls of a helper do; `_is_another_call_of_helper` decides.
+    2. Another runner has entered the block, and this runner has a block of its own from the same function, which it
+       more likely means. That is no sign in a generator, which can move to another runner, nor during a
+       `GeneratorExit`, since any runner may close a generator or a coroutine.
     """
     if frame is None:
         return []
     code = frame.f_code
     call_site = id(frame), code
     matches = [block for block in blocks if block.call_site == call_site and block.instruction is not None]
-    # A ``with`` statement exits at another instruction than it enters. One instruction does both only in a loop, or in
-    # a helper that calls whichever method it is given.
     matches = [
         block
         for block in matches
         if block.instruction != frame.f_lasti or not _is_another_call_of_helper(frame, block, runner)
     ]
     runners_matches = [block for block in matches if block.entered_by == runner]
-    # A generator can move to another runner, and any runner may close a generator or a coroutine.
     if (
         runners_matches == matches
         or code.co_flags & _GENERATOR_FLAGS
         or isinstance(sys.exception(), GeneratorExit)
     ):
         return matches
-    # Some matches were entered by other runners. If this runner has entered a block in the same function, those are
-    # taken for blocks of earlier frames at this address.
     has_entered_here = any(
         block.entered_by == runner and block.call_site and block.call_site[1] is code for block in blocks
     )
@@ -181,16 +190,19 @@ def _blocks_of_frame(blocks: list[WithBlock], runner: object, frame: FrameType |
 
 def _is_another_call_of_helper(frame: FrameType, block: WithBlock, runner: object) -> bool:
     """
-    For a block that is entered and exited at one instruction: return whether two calls of a helper do that.
+    For a block that is entered and exited at one instruction: guess whether two calls of a helper do that.
 
-    True means that the frame that entered the block is assumed to have ended, so that `frame` only has its
-    address. False means that a loop in one frame is assumed to do both.
+    True means that the frame that entered the block has ended, and `frame` only has its address. False means that a
+    loop in one frame does both.
+
+    A plain function is taken for a helper, and a generator for a loop. A coroutine is taken for a helper if a context
+    manager is behind the entry or the exit, or if the runner differs, since a loop stays in its task.
     """
     if frame.f_code.co_flags & CO_COROUTINE:
         is_wrapped = _manager_frame(frame) is not None or any(
             isinstance(carrier, ref) for carrier in block.carriers
         )
-        return is_wrapped or block.entered_by != runner  # a loop stays in its task
+        return is_wrapped or block.entered_by != runner
     return not frame.f_code.co_flags & _GENERATOR_FLAGS
 
 
@@ -207,43 +219,49 @@ def _blocks_of_carriers_or_runner(
     """
     Apply rules 3 and 4: return the blocks that an exit may end which `frame` has not entered, the best first.
 
-    `blocks` is ordered newest first. The blocks that share the most carriers with the exit are preferred. If
-    no block shares any, the result is the runner's own blocks.
+    `blocks` is ordered newest first. The *related* blocks are those that share the most carriers with the exit. A
+    generator that exits by hand ends one of its own blocks, not one of the stack or wrapper that happens to run it, so
+    only its own can be related. The first case that fits gives the result:
+
+    1. No block is related: the runner's blocks, by rule 4. The ``with`` statements of generators come last, since a
+       generator exits those itself.
+    2. The runner has related blocks: these, beginning with those of the current task or greenlet.
+
+    In the other cases, other runners have entered all related blocks:
+
+    3. A generator exits by hand, and only generators are shared. It may just have the address of an ended generator. So
+       the runner's blocks, as in case 1, and the related ones only if it has none.
+    4. A stack or a generator is shared: the related blocks, since these carriers end their newest block first.
+    5. Only wrappers are shared, with several blocks. Then many runners use one wrapper, and this runner may have
+       entered through another of its methods: the runner's blocks.
+    6. Only wrappers are shared, with one block: that block. But the runner's own blocks win if nothing else will exit
+       them: they have no carrier, and no ``with`` statement in a generator or in a frame that is still on the stack.
     """
     runners_blocks = [block for block in blocks if block.entered_by == runner]
     carriers = _carriers(frame)
     # A generator exits by hand if it is nearer to the exit than any context manager.
     is_by_hand = len(carriers) > len(_carriers(_manager_frame(frame)))
-    # It then ends one of its own blocks, not one of the stack or wrapper that happens to run it.
     if is_by_hand:
         blocks = _blocks_of_generator(blocks, carriers[0])
     shared_carriers = {block: _shared_carriers(carriers, block.carriers) for block in blocks}
     max_shared = max(map(len, shared_carriers.values()), default=0)
     if not max_shared:
-        # The ``with`` statements of generators come last, since a generator exits those itself.
         return sorted(runners_blocks, key=lambda block: block.is_in_generator)
     related = [block for block in blocks if len(shared_carriers[block]) == max_shared]
     if runners_related := [block for block in related if block.entered_by == runner]:
-        # Among the runner's blocks, those of the current task or greenlet come first.
         within = running_task() or running_greenlet()
         return sorted(runners_related, key=lambda block: block.within != within)
-    # Only generators are shared, whose carriers are tuples. A generator that exits by hand may just have the address of
-    # an ended generator, so the runner's own blocks are preferred.
+    # A carrier that is a tuple stands for a generator.
     if is_by_hand and all(isinstance(carrier, tuple) for carrier in shared_carriers[related[0]]):
         return sorted(runners_blocks, key=lambda block: block.is_in_generator) or related
     if any(
         isinstance(carrier, ExitStack | AsyncExitStack | tuple) for carrier in shared_carriers[related[0]]
     ):
-        return related  # stacks and generators end their newest block first
-    # Other runners have entered this wrapper. If it is shared, the caller may have entered its own block
-    # through another of the wrapper's methods.
+        return related
     if len(related) > 1:
         return runners_blocks
-    # Another runner has entered the only related block. The exit ends that block, unless the runner has a block of its
-    # own without carriers that nothing else will exit.
     running_call_sites = current_call_sites()
     plain_blocks = [block for block in runners_blocks if not (block.carriers or block.is_in_generator)]
-    # A ``with`` statement whose frame is still on the stack will exit its block itself.
     return [
         block
         for block in plain_blocks

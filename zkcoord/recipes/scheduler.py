@@ -135,6 +135,7 @@ def _check_functions(functions: tuple[Callable[[], object], ...]) -> list[_Sched
     function_by_job: dict[tuple[str, object], _ScheduledFunction] = {}
     for function in map(_ScheduledFunction, functions):
         client = function.once_function.client
+        # Two names of a store are the same client if they are equal, and two objects only if they are identical.
         client_key = client if isinstance(client, str) else id(client)
         first = function_by_job.setdefault((function.path, client_key), function)
         if first is not function:
@@ -147,7 +148,7 @@ def _check_functions(functions: tuple[Callable[[], object], ...]) -> list[_Sched
 
 class _PlainTimerJob(TimerJob):
     """
-    A plain function, as a job of a `JobTimer`. That timer sleeps until a job is due, and runs it on a thread.
+    A plain function, as a job of a `JobTimer`. That timer sleeps until a job is due, and calls `run_slot` on a thread.
 
     `catch_up_s` is the scheduler's ``catch_up``.
     """
@@ -161,11 +162,17 @@ class _PlainTimerJob(TimerJob):
 
     def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
         """
-        Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
+        Call the function for `slot`, which may lie in the past. The timer calls this when the slot is due.
+
+        The user's decorators may lie between this call and `once`, so nothing can be passed as an argument. Instead,
+        `with_planned_slot` leaves `slot` and `admit` in a context variable. `once` then runs that slot instead of the
+        current one. Before it does, it passes the object for this call to `admit`, the timer's callback, which sets how
+        late the run may begin, and keeps the object so that a stop can cancel it.
+
+        `user_call` closes Django's broken connections before the user's code, and new ones after it. It surrounds the
+        whole call, since those decorators may use the database, too. `has_caller=False` says that no caller could
+        commit a transaction afterwards.
         """
-        # `user_call` closes Django's broken connections before the user's code, and new ones after it. It surrounds the
-        # whole call: decorators above `once` may use the database, too. `has_caller=False` says that no caller could
-        # commit a transaction afterwards. `with_planned_slot` makes `once` run `slot`, which may lie in the past.
         with user_call(has_caller=False), self._function.once_function.with_planned_slot(slot, admit):
             self._function.call()
 
@@ -184,10 +191,7 @@ class _CoroutineTimerJob(AsyncTimerJob):
         self._function = function
 
     async def run_slot(self, slot: Slot, admit: Callable[[Any], None]) -> None:
-        """
-        Call the function for `slot`. With `admit`, the timer configures the call that `once` makes, before it runs.
-        """
-        # As in `_PlainTimerJob.run_slot`, the outer block manages Django's connections, and the inner one sets `slot`.
+        """Call the function for `slot`, in the same way as `_PlainTimerJob.run_slot`."""
         async with user_call_async(has_caller=False):
             with self._function.once_function.with_planned_slot(slot, admit):
                 await self._function.call()
@@ -255,7 +259,9 @@ class Scheduler:
 
     def run(self) -> None:
         """Start it, and block until `stop` or Ctrl-C. Running work finishes first."""
-        if self._timer is None and self._stopped.is_set():  # `stop` was called before this first start
+        # A `stop` before the first start, as from an early signal handler, must not be lost: it ends this `run` at
+        # once. The new event lets a later `run` start.
+        if self._timer is None and self._stopped.is_set():
             self._stopped = OneShotEvent()
             return
         with self:
@@ -280,15 +286,19 @@ class Scheduler:
         timeout_s = optional_seconds("timeout", timeout)
         timer = self._timer
         self._stopped.set()
-        # Under gevent, a wait might never end in the hub, or in a signal handler that has interrupted one of zkcoord's
-        # greenlets. If `run` or a ``with`` will wait for this timer anyway, a handler waits only in the main greenlet.
+        # Under gevent, a wait for the jobs might never end in gevent's event loop, or in a signal handler that has
+        # interrupted one of zkcoord's greenlets: the jobs may need these to continue. Other handlers do wait, since
+        # they may exit next. But if `run` or a ``with`` will wait for this timer anyway, a handler waits only in the
+        # main greenlet.
         if signals.must_not_wait(is_awaited=timer is self._awaited):
             timeout_s = 0.0
-        # `timer.stop` begins no more runs, waits for the running ones, and returns whether they have all ended.
+        # A forked child has no runs to wait for. Otherwise `timer.stop` begins no more runs, waits for the running
+        # ones, and returns whether they have all ended.
         if timer is None or self._pid != os.getpid() or timer.stop(timeout_s):
             return True
         if timeout is not None:
-            timer.is_overdue = True  # a later wait without a timeout then logs a warning
+            # A later wait without a timeout, as in `__exit__`, then logs a warning that it outlasts this timeout.
+            timer.is_overdue = True
         return False
 
     def __enter__(self) -> Self:
@@ -348,7 +358,8 @@ class AsyncScheduler:
 
     async def run(self) -> None:
         """Start it, and wait until `stop` or a cancellation. Running work finishes first."""
-        if self._timers is None and self._stopped.is_set():  # `stop` was called before this first start
+        # A `stop` before the first start must not be lost, as in `Scheduler.run`.
+        if self._timers is None and self._stopped.is_set():
             self._stopped = tasks.OneShotEvent()
             return
         async with self:
@@ -379,6 +390,11 @@ class AsyncScheduler:
         timeout_s = optional_seconds("timeout", timeout)
         if self._timers is None:
             return True
+        # `_begin_stop` has already kept both timers from beginning runs, so what is left is to wait. The timers share
+        # one timeout. A timer's `stop` waits, and returns whether all its work has ended. Coroutines that outlast the
+        # timeout are cancelled, and get a moment to record their end. Threads cannot be cancelled, and waiting for them
+        # blocks, so another thread does it. A timer whose work still runs is marked `is_overdue`, so that a later wait
+        # without a timeout logs a warning.
         task_timer, thread_timer = self._timers
         deadline = Deadline(timeout_s)
         try:
@@ -388,8 +404,6 @@ class AsyncScheduler:
             raise
         if not has_ended:
             task_timer.cancel()
-            # `stop` returns whether all work has ended. If a timer `is_overdue`, a later wait without a timeout logs a
-            # warning.
             task_timer.is_overdue = not await task_timer.stop(_RECORD_TIMEOUT_S)
         if thread_timer is None or await run_in_thread(lambda: thread_timer.stop(deadline.remaining())):
             return has_ended

@@ -1,8 +1,13 @@
 """
 Turns a line of a crontab into the arguments with which ``zkcoord run --slot`` would run it.
 
-The options come from the ``# job:`` comment above the line, and from the crontab's ``ZKCOORD_…`` variables. They go
-through the parser of ``zkcoord run`` itself.
+``zkcoord cron`` runs one crontab on many hosts. A *job* is the lines that have the same path in the comment
+``# job: PATH [OPTIONS]`` above them. A *slot* is one planned time of a job, which only one host runs, under the job's
+lock in the *store*: ZooKeeper, Redis or SQL.
+
+The options come from that comment, and from the crontab's ``ZKCOORD_…`` variables. They go through the parser of
+``zkcoord run`` itself, so they mean the same as there. `DIRECTORY_VARIABLE` is the variable that says in which
+directory the commands start.
 """
 
 import os
@@ -39,8 +44,11 @@ class RunArguments:
 
     Attributes:
         settings: how to connect to the store.
+        lock_options: the job's lock, and how the command is run under it.
+        options: what happens to a slot, such as its retries.
         argv: the shell, ``-c`` and the line's command.
-        catch_up: the seconds of ``--catch-up``; None if it is not set.
+        catch_up: for how many seconds after its planned time a missed run is still made; None = until the next one is
+            due.
         crontab_variables: the variables that are set above the line.
         redacted_variables: those of them that zkcoord reads itself, with the values that the command gets. These have
             no secrets; None = the command does not get the variable.
@@ -90,7 +98,19 @@ def run_arguments_for(
     """
     Return how to run one line of a job.
 
-    `parser` is from `comment_parser`. The last three arguments are from the command line of ``zkcoord cron``.
+    1. Parse the job's comment. click reads variables only from the process's environment, so those of the crontab that
+       affect an option are put there meanwhile. The values without secrets and the ``~`` of the directory depend on
+       them too, and are computed in the same block.
+    2. Unless a command line names the servers, refuse a misspelt or empty ``ZKCOORD_HOSTS``. It would be ignored, and
+       the job would lock on other servers than the user means.
+    3. Refuse the options that make no sense in a crontab, and have `run` check the others.
+
+    Args:
+        parser: the result of `comment_parser`.
+        cron_settings: the connection's options of ``zkcoord cron`` itself. They are not changed.
+        catch_up: its ``--catch-up``, which the job's comment can override.
+        let_finish: its ``--let-finish``, with which a stop of zkcoord lets running commands finish. The job's comment
+            can also turn that on.
 
     Raises:
         ConfigError: `run` would refuse the options, or the ``ZKCOORD_…`` variables of the crontab.
@@ -105,12 +125,9 @@ def run_arguments_for(
     try:
         with _environment(option_variables):
             values = parser.make_context("run", list(map(_native, job.options)), obj=settings).params
-            # The environment without secrets, while the crontab's variables are part of it.
-            inherited = inherited_environment()
+            environment_without_secrets = inherited_environment()
             directory = os.path.expanduser(_native(line.variables.get(DIRECTORY_VARIABLE, ""))) or None
-        # Neither `zkcoord cron` nor the job's comment has --hosts, so the variables choose the servers.
         if not settings.is_from_command_line.get("hosts"):
-            # Raises `ConfigError` if ``ZKCOORD_HOSTS`` is only set under a misspelt name.
             check_spelling(line.variables)
             if option_variables.get(HOSTS_VARIABLE) == "":  # click treats an empty variable as unset
                 raise ConfigError(f"{HOSTS_VARIABLE} is empty: name the servers, or delete that line")
@@ -122,11 +139,11 @@ def run_arguments_for(
         lock_options, options = check_slot_arguments(settings, job.path, [command], values)
     except click.ClickException as error:
         text = error.format_message()
-        # click's message repeats the extra words, which may be a command.
+        # click's message repeats the extra words, which may be a command. This one does not.
         if text.startswith("Got unexpected extra argument"):
             text = "this comment has a word that belongs to no option: put quotes around a value with spaces"
         raise ConfigError(f"{text} (`zkcoord run --help` lists the options)") from None
-    redacted = {name: inherited.get(name) for name in option_variables}
+    redacted = {name: environment_without_secrets.get(name) for name in option_variables}
     argv = [_native(line.shell), "-c", command]
     catch_up = catch_up if job_catch_up is None else job_catch_up
     return RunArguments(
@@ -149,7 +166,7 @@ def _variables_read_by(parser: click.Command) -> set[str]:
 
 
 def _native(text: str) -> str:
-    """Convert a string from the file so that a command gets its bytes, whatever this process's locale is."""
+    """Convert a string from the crontab, which is UTF-8, so that a command gets the file's bytes in any locale."""
     return os.fsdecode(text.encode())
 
 

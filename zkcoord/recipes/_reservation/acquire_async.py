@@ -2,16 +2,19 @@
 Acquires a place of a reservation, and now and then deletes the expired places of other reservations.
 
 A reservation has a limited number of *places*. A place belongs to a name, its *holder*, and not to a process. It is
-stored as a *record* with a lifetime and a fencing *token*. A *pause* is a record that lets nobody get a new place.
-Each caller says how many places it allows, and the smallest number counts.
+stored as a *record* with a lifetime and a fencing *token*. An acquire for a name that has a place *renews* it,
+which starts its lifetime again. A *pause* is a record that lets nobody get a new place. Each caller says how many
+places it allows, each record stores that number, and the smallest one counts.
 
-Callers wait in the queue of an ordinary lock, the *queue lock*. Only the holder of the queue lock adds a record,
-and the server checks that it still holds the lock. So between its count and its write, places can only become
-fewer. Anybody may renew or delete a record by its version, so a waiter blocks neither. On some stores,
+Callers wait in the queue of an ordinary lock, the *queue lock*. Only the call that holds it, the *head*, adds a
+record, and the server checks that it still holds the lock. So between its count and its write, places can only
+become fewer. Anybody may renew or delete a record by its version, so a waiter blocks neither. On some stores,
 `AsyncReservationRecords.add_first_place` does all this in one atomic request, while the queue is empty.
 
 A call that must wait first acquires a second lock, the *name lock* of its holder. So only one call of a name waits
 in the queue: a second one would wait behind others for a place that its name already has.
+
+A *grant* is the result of acquiring either lock. A call is *non-blocking* if its timeout is 0.
 """
 
 import random
@@ -158,15 +161,24 @@ class AsyncPlaceAcquisition:
         return self._deadline.at_least(self._store.request_timeout_s)
 
     async def _acquire_until_timeout(self) -> int | list[PlaceRecord]:
-        """Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses."""
-        # Do not wait at first, since a renewal must not queue.
+        """
+        Try to get a place until the caller's timeout, at least once. Return its token, or the places and pauses.
+
+        The first try does not wait, since a renewal must not queue. It takes no name lock either, so it may become
+        the head without one. After it, each round waits for the name lock, and then does one of two things:
+
+        - If the head is such a first try of another call of this name, as `queue_head_id` shows, it may be about to
+          add the place. So do not queue behind it: pause, and try again without waiting.
+        - Otherwise renew the place, in case another call of this name has added it. If there is none, and the name
+          lock was acquired, wait in the queue.
+
+        The head is checked before the place. In the other order, it could add the place and leave between the two
+        checks.
+        """
         result = await self._queue_for_place(0)
         tries = 0
         while isinstance(result, list) and not self._deadline.is_over:
             has_name_lock = await self._acquire_name_lock(self._deadline.remaining())
-            # A call of this name that has found the queue empty holds the queue lock without the name lock. Check
-            # for such a call first, and only then for the place that it may have added. `queue_head_id` returns
-            # None unless the queue lock is held for this name.
             if has_name_lock and await self._store.queue_head_id(self._holder, self._request_deadline()):
                 tries += 1
                 await backoff_async(tries, timeout=self._deadline)
@@ -179,9 +191,17 @@ class AsyncPlaceAcquisition:
 
     async def _continue_while_free(self, result: int | list[PlaceRecord]) -> int | list[PlaceRecord]:
         """
-        Continue past the timeout while `result` shows a free place, so that a free place is never reported as taken.
+        Continue past the timeout while `result` shows a free place, so that a free place is never reported as
+        taken.
 
-        Return the token, or the places and pauses that leave no place for this call.
+        The timeout may have passed only because other callers were ahead in the queue. So each round waits for the
+        queue lock again, at least twice as long as the last, and counts the places anew. The rounds end:
+
+        - with the token, or with the places and pauses once none is free;
+        - with the places and pauses if the head allows fewer places than this caller. It is right to wait then, and
+          nobody can pass it. A non-blocking call checks that only after its first wait for the queue lock;
+        - with an error at `_grace_deadline`. A non-blocking call extends that deadline whenever a new place has
+          appeared, which shows that the queue moves.
 
         Raises:
             AcquireTimeoutError: a place stays free, but the queue lock does not become available.
@@ -190,17 +210,15 @@ class AsyncPlaceAcquisition:
         queue_wait_s = _QUEUE_WAIT_STEP_S
         newest_token = 0
         while isinstance(result, list) and has_free_place(result, self._max_places):
-            # In the first pass, a non-blocking call has not yet waited for the queue lock.
             has_waited = not is_non_blocking or queue_wait_s > _QUEUE_WAIT_STEP_S
-            # A new place shows that the queue moves, so nobody blocks it. `result` is sorted by token, so its last
-            # place is the newest.
+            # `result` is sorted by token, so its last place is the newest.
             if is_non_blocking and result and result[-1].token > newest_token:
                 newest_token = result[-1].token
                 self._grace_deadline = self._grace_deadline.at_least(_NON_BLOCKING_GRACE_S)
             elif has_waited and not has_free_place(
                 result, places_requested_by(await self._store.holder(self._request_deadline()))
             ):
-                break  # the holder of the queue lock allows fewer places, and is right to wait
+                break
             if self._grace_deadline.is_over:
                 detail = (
                     "a place is free, but a caller ahead in the queue has not acquired it; it may have died"
@@ -223,8 +241,8 @@ class AsyncPlaceAcquisition:
 
         Without the lock, only renew the name's place if it has one. Return the token, or the places and pauses.
         """
-        # The owner is unique for this acquire, and tells other callers how many places it allows.
-        # `places_requested_by` reads that number, and `queue_head_id` reads the label.
+        # Other callers read both from the queue: the owner, a unique text, says how many places this call allows
+        # (`places_requested_by`), and the label says for which name it waits (`queue_head_id`).
         options = {"timeout": timeout, "owner": new_queue_owner(self._max_places), "label": self._holder}
         try:
             # `answer_by` is how long a slow server may take to reply if the timeout is 0.
@@ -233,8 +251,9 @@ class AsyncPlaceAcquisition:
         except AcquireTimeoutError as error:
             self._callers_ahead = error.position
         except GrantLostError as error:
-            # A release for this name that finds no place deletes the name's hold on the queue lock, so that no late
-            # write can add one. That is no outage.
+            # A release for this name that finds no place takes the queue lock away from a head of this name, so
+            # that a late write of that head cannot add a place after the release. Such a loss is no outage, and
+            # this call continues without the lock.
             if error.reason != "deleted":
                 raise
         return await self._renew_or_add(None)
@@ -258,23 +277,26 @@ class AsyncPlaceAcquisition:
 
     async def _wait_at_head(self, grant: AsyncGrant) -> int | list[PlaceRecord]:
         """
-        As the holder of the queue lock, poll until a place is free, and add it. `grant` is that lock's.
+        As the head, poll until a place is free, and add it. `grant` is that of the queue lock.
 
-        Return the token. Return the places and pauses at the timeout, or if another call has the name lock.
+        Return the token. Return the places and pauses at the timeout, or if another call has the name lock: that
+        call does the waiting for this name.
+
+        Between two tries, it polls only the names of the records, which is enough to see a release. An expiry does
+        not change them, so it also tries again when the first place expires, and after `_REREAD_S`.
         """
         while True:
             result = await self._renew_or_add(grant)
             if not isinstance(result, list) or self._deadline.is_over:
                 break
             if not await self._acquire_name_lock(0):
-                break  # another call waits for this name
-            # Read again when the first place expires. `remaining` is None for a record that never expires.
+                break
+            # `remaining` is None for a record that never expires.
             reread_deadline = self._deadline.within(
                 min(_REREAD_S, *(place.remaining or _REREAD_S for place in result))
             )
             tries = _SKIPPED_BACKOFFS
             known_paths = {place.path for place in result}
-            # Until a place expires or it is time to read again, poll only the names of the records.
             while not reread_deadline.is_over:
                 tries += 1
                 await backoff_async(tries, timeout=reread_deadline)
@@ -289,14 +311,18 @@ class AsyncPlaceAcquisition:
         """
         Renew the name's place. If it has none, add one, provided that one is free and the queue lock is held.
 
-        `grant` is that of the queue lock, or None. Expired records are deleted first. Return the place's token, or
-        else the unexpired places and pauses.
+        `grant` is that of the queue lock, or None. Return the place's token, or else the unexpired places and
+        pauses.
+
+        Each round reads all records, and deletes the expired ones: an expired place counts until it is deleted,
+        since its renewal may be in progress. It starts over if a record has changed since the read. It also does so
+        after it has made room by deleting a place whose release is deferred to the end of the caller's ``atomic``
+        block: the caller would otherwise wait for the end of its own block.
         """
         store = self._store
         while True:
             # The purpose "take" also raises `QueueConflictError` if the path is used for something else.
             snapshot = await store.read_records("take", self._request_deadline())
-            # An expired place counts until it is deleted, since its renewal may be in progress.
             removals = [
                 await store.remove(path, stored, self._request_deadline())
                 for path, stored in snapshot.expired().items()
@@ -311,7 +337,6 @@ class AsyncPlaceAcquisition:
                     (place for place in places if place.key in self._deferred_releases), None
                 )
                 if deferred_place is not None:
-                    # Release that place now, or the caller would wait for the end of its own block.
                     await store.remove(deferred_place.path, deferred_place.stored, self._request_deadline())
                     continue
             if own_place is None and (grant is None or is_full):
@@ -320,7 +345,7 @@ class AsyncPlaceAcquisition:
                 self._before_write()
             if own_place is not None:
                 data = self._encode_place(own_place.token, taken_ms=own_place.taken_ms)
-                # `put` returns False if the record has changed since the read. The records are then read again.
+                # `put` returns False if the record has changed since the read.
                 if await store.put(own_place.path, own_place.stored, data, self._request_deadline()):
                     return own_place.token
             elif grant is not None:

@@ -3,11 +3,11 @@
 The dead letters of a work queue: items that failed too often. `WorkQueue` and `zkcoord dead` both use this.
 
 To *revive* a dead letter puts it back into the queue, and to *discard* it deletes it. An *entry* is the parsed name
-of a dead letter's znode. The queue's *layout* object creates its directories and items. *Version 1* is an older form in
-which a queue may be stored.
+of a dead letter's znode. The queue's *layout* object creates its items, and a directory for those of each priority.
+*Version 1* is an older form in which a queue may be stored, with other names for the znodes.
 
 One transaction deletes a dead letter and creates its new item, so no interruption or race loses or doubles it. Two
-dead letters can have the same id, if `put` has added their item twice.
+dead letters can have the same id, if the queue's ``put`` has added their item twice.
 """
 
 from collections.abc import Sequence
@@ -70,18 +70,29 @@ class DeadLetters:
         """
         Revive dead letters, or discard them if `revives` is False. `entries` come from `converted_entries`.
 
+        Each pass finds out which entries are left, and removes them in batches of one transaction each. A
+        transaction fails as a whole if one of its entries is gone. The two modes differ in how they find that
+        entry:
+
+        - A revival needs the data, so each pass reads the znodes. After a failed transaction, a new pass shows
+          which one has changed.
+        - A discard must work without the permission to read a dead letter, which even its stat would need. After a
+          failed transaction, it tries each remaining entry alone, and skips those that fail.
+
+        A lost connection also starts a new pass. If a reply was lost, a discard then lists the directory to see
+        what has happened.
+
         Returns:
             The entries that were removed. Those that another client has removed or changed are left out. An entry
             that is gone after a lost reply counts as removed.
 
         Raises:
-            ConnectionLostError: the deadline has passed, or the login was refused. Some entries may have been removed.
+            ConnectionLostError: the deadline has passed, or the login was refused. Some entries may have been
+                removed.
         """
         removed: list[ItemName] = []
         maybe_removed: set[ItemName] = set()  # the reply to their transaction was lost
         max_batch_size = len(entries)
-        # Each pass finds out which entries are left, and then removes them in batches. Another pass follows a lost
-        # connection, or a failed transaction of a revival.
         while entries:
             batch: dict[ItemName, bytes] = {}
             try:
@@ -93,7 +104,6 @@ class DeadLetters:
                         entry: node.data for entry, node in nodes.items() if not node.stat.numChildren
                     }
                 else:
-                    # Read no dead letter, since even its stat would need the permission to read.
                     present = set(self.entries(deadline) if maybe_removed else entries)
                     data_by_entry = {entry: b"" for entry in entries if entry in present}
                 removed += [entry for entry in entries if entry in maybe_removed and entry not in present]
@@ -102,9 +112,9 @@ class DeadLetters:
                     if self._commit(batch, deadline, revives):
                         removed += batch
                     elif revives:
-                        break  # the next read shows which one has changed
+                        break
                     elif len(batch) > 1:
-                        max_batch_size = 1  # try each alone, and skip those that fail
+                        max_batch_size = 1
                         continue
                     entries = entries[len(batch) :]
             except ConnectionLostError as error:
@@ -122,19 +132,22 @@ class DeadLetters:
         """
         Revive or discard one dead letter with this id. Return False if there is none.
 
-        It tries the cached listing first. Only a new listing can show that there is no such dead letter.
+        The first round tries the cached listing, which may be outdated. If that removes nothing, the second round
+        lists the directory anew, since only that can show that there is no such dead letter.
+
+        Before a discard, the first round reads the entry, and skips it if it is gone. Otherwise, after a lost
+        reply, `remove` would count it as discarded by this call. A revival needs no such check, since `remove`
+        reads the entry itself.
         """
         entries_by_id = self._entries_by_id
-        for is_fresh in (False, True):
-            if is_fresh:
+        for is_new_listing in (False, True):
+            if is_new_listing:
                 entries_by_id = _group_by_id(self.converted_entries(deadline))
                 self._entries_by_id = entries_by_id
             copies = entries_by_id.get(str(item_id), [])
             for entry in copies:
                 try:
-                    # Before a discard, skip a cached entry that is gone. Otherwise, after a lost reply, `remove`
-                    # would count it as discarded by this call.
-                    if not (is_fresh or revives or self._fetch([entry], deadline)):
+                    if not (is_new_listing or revives or self._fetch([entry], deadline)):
                         continue
                 except ConfigError:  # the dead letter may not be read, so the new listing decides
                     break
