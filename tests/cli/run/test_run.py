@@ -290,7 +290,7 @@ def test_command_is_dead_before_the_release_whatever_goes_wrong(hosts, zk, path,
     pid = tmp_path / "pid"
     patch = "import sys, time, zkcoord, zkcoord.cli.run.loop as loop; close = zkcoord.Coordinator.close\n"
     patch += "zkcoord.Coordinator.close = lambda *a, **k: (time.sleep(1), close(*a, **k))\n"
-    patch += "loop.Command._forward = None; sys.exit(zkcoord.cli.main())"
+    patch += "loop.CommandRun._forward = None; sys.exit(zkcoord.cli.main())"
     script = f"trap '' TERM; echo $$ > {pid}; while :; do sleep 0.05; done"
     process = cli.start(hosts, "run", path, "--", "sh", "-c", script, program=[*cli.PROGRAM[:1], "-c", patch])
     wait_until(lambda: pid.exists() and pid.read_text())

@@ -177,7 +177,7 @@ def test_command_waits_until_there_is_room(full, servers, spawn, path, command):
     url, make_room = full
     admin = servers[Redis].client()
     admin.config_resetstat()
-    code = "import sys, zkcoord.cli, zkcoord._stores.leases.error_kinds as r; r._LASTS_S = 0;"
+    code = "import sys, zkcoord.cli, zkcoord._stores.leases.error_kinds as r; r._MIN_REPEAT_SPAN_S = 0;"
     code += " sys.exit(zkcoord.cli.main())"
     words = *command.split(), "--timeout", str(PATIENCE_S), path, "--", "echo", "ran"
     process = spawn(url, *words, program=[sys.executable, "-c", code])

@@ -1,4 +1,4 @@
-"""What `zookeeper.session.acquire.Acquire` asks the server, against a session that only notes it."""
+"""What `zookeeper.session.acquire.ZkAcquire` asks the server, against a session that only notes it."""
 
 from queue import SimpleQueue
 from types import SimpleNamespace
