@@ -329,7 +329,7 @@ class AsyncItemFinder:
         1. Get the read lock, and enter the claim in `_pending_claims`, so that this object's other claimers skip
            the item.
         2. Leave the waiters, which wakes the next one to search while this claim is written. Before step 1, that
-           waiter would pick the same item.
+           waiter would pick the same item. With `MAX_CONCURRENT_CLAIMS` in progress, skip this step.
         3. Write the claim. If it fails, other consumers probably try the same items, so `_spread` doubles. Each
            success shrinks it, so that items are taken in order again.
         4. Whatever the outcome, count the item as claimed until the next listing, so that the search moves on.
