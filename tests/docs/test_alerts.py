@@ -251,7 +251,7 @@ def test_idle_workers_are_quiet_but_a_lock_of_the_same_name_is_not(fires, depth,
         (WorkQueueCounts(queue, 0, 0, 0),),
     )
     fires(
-        series_of([found_at(minute, rows=rows, backlogs=backlogs) for minute in range(21)], depth),
+        series_of([found_at(minute, rows=rows, queue_counts=backlogs) for minute in range(21)], depth),
         {20: alerts},
     )
 
