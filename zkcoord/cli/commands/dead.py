@@ -121,7 +121,7 @@ def _open_dead_letters(admin: ZkAdmin, path: str) -> DeadLetters:
     """
     Return the dead letters of the work queue at a path.
 
-    Raises `ConfigError` if the path is no work queue, since the recipe would create one there.
+    Raises `ConfigError` if the path is no work queue, since opening it as one would create a queue there.
     """
     node = znodes.get(path, client=admin.coordinator, timeout=admin.deadline)
     if node is None or not is_work_queue(node.data):

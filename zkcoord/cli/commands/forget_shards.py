@@ -31,8 +31,8 @@ def forget_shards(admin: BaseAdmin, partitioner: ShardOwnership, confirm: Callab
     operator may have taken long; and after the delete. A member that is found then may have read the number just
     before, so the record is restored, or later members could choose another number.
 
-    Fencing tokens keep growing afterwards: on Redis and SQL no lock is touched, and ZooKeeper's tokens are those of the
-    whole server.
+    Fencing tokens, the numbers that order a lock's holders, keep growing afterwards: on Redis and SQL no lock is
+    touched, and ZooKeeper's tokens are those of the whole server.
     """
     path = partitioner.path
     shown_path = path_text(partitioner.path)

@@ -147,7 +147,7 @@ def event_row(path: str, fields: dict[str, object]) -> ViewRow:
     # where `table_cells` has the heading.
     cells = {name.replace("_", " ").upper(): value for name, value in data.items()}
     cells |= {"WHEN": views.since_text(event_time), "LOCK": path_text(path)}
-    # Within one process, only the label tells a successor from the holder.
+    # Within one process, only the label, a text that the program gives its lock, tells a successor from the holder.
     successor_label = text_of(successor.get("label")) if is_same_process else None
     # A revoke is stored as "asked back". Without a host, a process's own cell shows its label or user, so LABEL and
     # USER stay empty.

@@ -144,7 +144,9 @@ def sessions_view(sessions: Iterable[SessionInfo], root: str, now: datetime) -> 
 
 
 def _session_row(session: SessionInfo, now: datetime) -> ViewRow:
-    """Return the row of one session. Its first member supplies the host, the pid and the label."""
+    """
+    Return the row of one session. Its first member supplies the host, the pid and the label, a text for operators.
+    """
     first_member = session.members[0] if session.members else None
     connection = session.connection
     is_connected = session.client.is_connected

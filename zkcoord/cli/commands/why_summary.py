@@ -116,7 +116,7 @@ def _is_broken(holder: Member) -> bool:
 def _is_in_group(holder: Member) -> bool:
     """Return whether a holder is a process in a `Group` on Redis or SQL, which joins again after a break."""
     owner = (json_object(holder.raw) or {}).get("owner")  # `Member.owner` may be shortened
-    # A `Group` is a recipe that lists the live processes of a service. These stores keep them as a lock's readers.
+    # A `Group` lists the live processes of a service. These stores keep them as a lock's readers.
     return holder.kind == "read" and GROUP_OWNER_PATTERN.fullmatch(str(owner)) is not None
 
 

@@ -194,7 +194,7 @@ class BaseAdmin(ABC):
     @property
     @abstractmethod
     def request_count(self) -> int:
-        """How many requests were sent so far."""
+        """How many requests were sent so far. The exporter reports how many each of its readings takes."""
 
     @abstractmethod
     def ping(self, path: str) -> float:
@@ -205,7 +205,8 @@ class BaseAdmin(ABC):
         """
         Raise an error if a wrong setting is the cause of `error`.
 
-        The exporter calls this if its first read fails: it waits out an outage, but waiting cures no wrong setting.
+        The exporter calls this if its first read fails. The exporter waits out an outage, but waiting cures no wrong
+        setting.
         """
 
     @abstractmethod
@@ -376,11 +377,14 @@ class BaseAdmin(ABC):
         return False
 
     def notes(self) -> tuple[HolderNote, ...]:
-        """Return the last note of each holder."""
+        """Return the last note of each holder. The exporter reports their ages."""
         return ()
 
     def new_events(self) -> list[dict[str, object]] | None:
-        """Return the events that were added to the history since the last call; None if there is no history."""
+        """
+        Return the events that were added to the history since the last call; None if there is no history. The exporter
+        counts the broken locks among these events.
+        """
         return None
 
     def load_connections(self) -> None:
@@ -388,7 +392,10 @@ class BaseAdmin(ABC):
         self.connections = ClientConnections(is_complete=True)
 
     def permits_ahead(self, holder: Member) -> tuple[Member, ...]:
-        """Return the permits of a Curator semaphore for which this holder waits; empty if it waits for none."""
+        """
+        Return the permits of a Curator semaphore for which this holder waits; empty if it waits for none. ``why`` goes
+        on to the holders of those permits.
+        """
         return ()
 
     def with_recipe_hint(self, view: View, path: str) -> View:
@@ -401,16 +408,16 @@ class BaseAdmin(ABC):
 
         A holder on SQL can lock the row of its lock in its own transaction. That row then blocks the next holder, even
         after the lease has expired. If so, return the last holder, and the pid of PostgreSQL's backend if that is
-        known. Otherwise return None.
+        known. Otherwise return None. ``why`` shows that transaction as what blocks the lock.
         """
         return None
 
     def is_missing(self, path: str) -> bool:
-        """Return whether the path is known not to exist. Only ZooKeeper can tell."""
+        """Return whether the path is known not to exist. Only ZooKeeper can tell. `show` says so for an empty view."""
         return False
 
     def suggest_path(self, path: str) -> None:
-        """Suggest on stderr where to look, since there is no lock at `path`."""
+        """Suggest on stderr where to look, since ``why`` or ``holders`` has found no lock at `path`."""
         return
 
     @contextmanager
@@ -858,7 +865,7 @@ def open_zk_admin(settings: CliSettings) -> Iterator[ZkAdmin]:
             # Within `collecting_unreadable`, each read that an ACL refuses adds its path to this set.
             with admin.explaining_timeout(), collecting_unreadable(admin.unreadable_znodes):
                 yield admin
-        except click.exceptions.Exit:  # also a result, for example that no holder has this token
+        except click.exceptions.Exit:  # also a result, for example that no holder matches
             admin.report_unreadable()
             raise
         admin.report_unreadable()

@@ -5,11 +5,11 @@ These stores keep each lock for a limited time, its *lease*, which the holder re
 a name, and the locks under a *root* are found by their prefix.
 
 A *member* is one holder or waiter of a lock. A semaphore's *limit* is its number of permits, which can be stored even
-without members. A *record* is data that a recipe stores, and belongs to a lock: the records of the job at ``PATH``
-belong to ``PATH/lock``. So do those of a *partitioner*, which shares out parts of some work among processes. A
-*reservation* is a lock whose *places* are records that are held by names instead of processes. Its callers wait in the
-queue of an ordinary lock, its *queue lock*. Before that, a caller that must wait takes a *name lock*, so that only one
-call of each name is in that queue.
+without members. A *record* is data that zkcoord stores, and belongs to a lock: the records of the *job* (scheduled
+work) at ``PATH`` belong to ``PATH/lock``. So do those of a *partitioner*, which shares out parts of some work among
+processes. A *reservation* is a lock whose *places* are records that are held by names instead of processes. Its callers
+wait in the queue of an ordinary lock, its *queue lock*. Before that, a caller that must wait takes a *name lock*, so
+that only one call of each name is in that queue.
 
 A command *lists* the locks under a root in one of two ways. `locks` and `queues` yield them as they are read. `refresh`
 keeps them for `rows` and `wait_graph`, and commands such as ``top`` repeat it. A search by prefix may scan all of the
@@ -296,7 +296,10 @@ class LeaseAdmin(BaseAdmin):
         return self._request(stored_participants_at(self.server.current_renewer(), path).remove_limit)
 
     def break_or_revoke(self, verb: str, holder: Member, reason: str | None) -> bool:
-        """Break a hold; return False if it was already released. These stores cannot revoke, so `verb` is ignored."""
+        """
+        Take the lock from a holder; return False if it was already released. These stores cannot revoke, so `verb` is
+        ignored.
+        """
         return break_hold(self.server, holder, self._settings.timeout)
 
     def close(self) -> None:

@@ -58,7 +58,8 @@ def summed_up(holders: Sequence[Member], snapshot: RecordsSnapshot) -> RateLimit
     """
     # A *rate record* has the starts of the rate limit, and is recognized by its name.
     records = [member for member in holders if is_rate_record(_record_path(member))]
-    # Release 2.3.0 stored each start in a record of its own, with a label of the form ``HOST:PID start-ID``.
+    # Release 2.3.0 stored each start in a record of its own, for a holder whose name (`label`) has the form
+    # ``HOST:PID start-ID``.
     old_starts = [member for member in holders if process_of_start_holder(member.label)]
     program_pauses = [member for member in holders if is_pause_of_a_program(_record_path(member))]
     # Any of these three kinds of record marks the reservation as a rate limit.

@@ -5,7 +5,7 @@ A *partitioner* divides some work into a fixed number of *shards*. A process *ow
 without an owner has no lock in the store, so no listing of locks shows it.
 
 The processes are the partitioner's *members*. Its *record* is a JSON object in the store, which names the kind of
-recipe that has written it, and the number of shards.
+zkcoord object that has written it, and the number of shards.
 """
 
 from collections.abc import Iterable

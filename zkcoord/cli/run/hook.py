@@ -1,7 +1,7 @@
 """
 Runs the *hook*, the shell command line of ``zkcoord run --on-end``.
 
-The hook runs after the job's lock is released, and cannot change the job's result.
+The hook runs after the main command has ended and its lock is released, and cannot change that command's result.
 """
 
 import os
