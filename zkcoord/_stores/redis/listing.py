@@ -1,13 +1,14 @@
 """
 Reads the queues or records of many locks from Redis, in one round trip to each node.
 
-A *record* is a versioned value that a job or election stores under a lock, as a field of that lock's hash of records.
-The field's name is the record's path. A *reservation* is held by names instead of processes. Its records are in the
-hash of *places* of its *queue lock*, the lock in which its waiters queue.
+A *record* is a versioned value that a *job* (work that only one of several hosts should do) or an election stores under
+a lock, as a field of that lock's hash of records. The field's name is the record's path. A *reservation* is held by
+names instead of processes. Its records are in the hash of *places* of its *queue lock*, the lock in which its waiters
+queue.
 
 A key's *kind* is the word between ``zkcoord:`` and the lock's path, such as ``records:``. A lock's *usual keys*, from
-`key_names`, are five: its own key, which has no kind and exists while it is held; its last fencing token; the waiter
-for which it is set aside; its queue; and its waiters' entries.
+`key_names`, are five: its own key, which has no kind and exists while it is held; its last fencing *token*, a number
+that rises with each holder; the waiter for which it is set aside; its queue; and its waiters' entries.
 
 Each script here takes the keys of any number of locks, and replies with a list that has an item for each lock.
 """

@@ -3,8 +3,8 @@
 
 The holders and waiters of such a lock, its *members*, are stored as one text, the *participant list*. The
 scripts only append an *entry* to that text, or replace parts of it; clients decide who holds the lock. In a
-new entry, the scripts replace placeholders by a new fencing token, and by an expiry. The *span* is the time
-until that expiry; a write keeps the keys for at least that long.
+new entry, the scripts replace placeholders by a new fencing *token*, a number that only rises, and by an expiry. The
+*span* is the time until that expiry; a write keeps the keys for at least that long.
 
 All scripts get three keys. For the lock ``/a``, they are:
 
@@ -12,7 +12,8 @@ All scripts get three keys. For the lock ``/a``, they are:
 2. ``zkcoord:token:/a``: the last token
 3. ``zkcoord:members:/a``: a hash with the description of each member, by id
 
-All three expire with the last lease, or much later if `resize` has set a semaphore's limit.
+A member's *lease* is the time until its entry expires. All three keys expire with the last lease, or much later if
+`resize` has set a semaphore's limit.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -189,6 +190,7 @@ class RedisParticipantBackend:
         )
 
     def max_edits(self, connection: Any) -> int:
+        """Return how many edits one call of `apply_edits` may have. The caller splits longer lists."""
         return 256  # the server serves nobody else while a script runs
 
     def read(self, connection: Any, name: str) -> ParticipantsSnapshot:

@@ -32,7 +32,7 @@ class RedisSemaphore(LeaseSemaphore):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
-    # The base class has all behaviour, for Redis and SQL alike. The driver selects the store.
+    # The base class has all behaviour, for Redis and SQL alike. `DRIVER` gives it the operations on Redis.
     _driver = DRIVER
 
 
@@ -64,5 +64,5 @@ class RedisReadWriteLock(LeaseReadWriteLock):
         ConfigError: an argument is invalid, or the package ``redis`` is missing.
     """
 
-    # The base class makes `read` and `write` of this class, whose driver selects the store.
+    # The base class makes `read` and `write` of this class, which gets its operations on Redis from `DRIVER`.
     _side = RedisSide

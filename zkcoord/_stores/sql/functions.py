@@ -91,7 +91,7 @@ _functions_by_fingerprints: WeakValueDictionary[object, WeakValueDictionary[int,
 
 class ConnectFunction:
     """
-    One client's connect function. Needs no mutex: each change is one assignment.
+    A connect function that was passed as ``client=``. Needs no mutex: each change is one assignment.
 
     Args:
         dependencies: the function's dependencies now, from `copy_dependencies`.
@@ -103,7 +103,7 @@ class ConnectFunction:
         self._dependencies = dependencies
         self._fingerprints = fingerprints
         self._location: DatabaseLocation | None = None  # that of the last connection that passed `check`
-        # All clients with these fingerprints share this set of functions, from which `connect` picks an unchanged one.
+        # Instances with equal fingerprints share this set of functions, from which `connect` picks an unchanged one.
         self._equal_functions = _functions_by_fingerprints.get(
             fingerprints
         ) or _functions_by_fingerprints.setdefault(fingerprints, WeakValueDictionary())
@@ -115,11 +115,12 @@ class ConnectFunction:
         """
         Connect, and return the function that was used and its new connection. The caller passes both on to `check`.
 
-        If this client's function has changed, it may lead to another database. So another lock's function that still
-        has the original fingerprints is tried first, if there is one. If that fails, it may have missed a new password,
-        so the changed function is used after all, unless a loop variable is among its changes.
+        If this object's function has changed, it may lead to another database. So another lock's function that still
+        has the original fingerprints is tried first, if there is one. If that other function fails, it may have missed
+        a new password, so the changed function is used after all, unless a loop variable is among its changes.
 
-        `key` identifies the client's settings, so that `connect_from_function` checks them only once.
+        `key` is the prefix of the tables' names with the original fingerprints. While `key` stays the same,
+        `connect_from_function` does not repeat its check that the function returns a new connection at each call.
         """
         own_function = self._function
         if changed := _changed_indexes(self._fingerprints, _fingerprints_of(own_function)):
@@ -142,7 +143,7 @@ class ConnectFunction:
 
     def check(self, function: Any, connection: Any) -> None:
         """
-        Raise `ConfigError` if a new connection may have reached another database than this client's locks are in.
+        Raise `ConfigError` if a new connection may have reached another database than the one that has the locks.
 
         `connection` is a `SqlSession` or `SqliteFile`, and `function` has opened it. The first case that fits applies:
 
@@ -183,15 +184,16 @@ def _record_function(function: FunctionType, fingerprints: Marks) -> None:
     same scope makes a function of the same code again, with other values, the dependencies that have changed in the
     earlier function are taken for loop variables.
 
-    A function can also come here a second time, since a job reads its client at each run, and so does a lock after a
-    fork. Nothing is learned then, but this raises `ConfigError` if a loop variable has changed since the first time:
-    the new client would take the changed values for the original ones.
+    A function can also come here a second time, since zkcoord makes a new `ConnectFunction` for each run of scheduled
+    work, and for a lock after a fork. Nothing is learned then, but this raises `ConfigError` if a loop variable has
+    changed since the first time: the new `ConnectFunction` would take the changed values for the original ones.
     """
     first_fingerprints = _first_fingerprints.setdefault(function, fingerprints)
     history = _histories.get(function.__code__) or _histories.setdefault(
         function.__code__, _FunctionHistory(ref(function))
     )
-    # `setdefault` has returned older fingerprints, so this function has been here before.
+    # Each call gets a new tuple. So if `setdefault` has returned another object, even an equal one, this function has
+    # been here before.
     if first_fingerprints is not fingerprints:
         if _changed_indexes(first_fingerprints, fingerprints) & history.loop_variables:
             raise ConfigError(_LOOP_VARIABLE_TEXT.format(_source_position(function)))

@@ -2,10 +2,10 @@
 Reads the queues or the records of many locks from a database, with few statements.
 
 A lock's *queue* is its holder and its waiters, each of which is a row of ``zkcoord_locks``. For a semaphore
-or read/write lock, one row with the owner `SHARED_OWNER` lists all members, and each member has another row
-with its *description* for operators. A *record* is a versioned value in ``zkcoord_records`` that belongs to a
-lock; jobs, elections and reservations keep their state there. The tables have a long or non-ASCII path as a
-hash, its *stored name*.
+or read/write lock, one row, which has `SHARED_OWNER` in place of a holder's id, lists all holders and waiters
+(*members*), and each member has another row with its *description* for operators. A *record* is a versioned value in
+``zkcoord_records`` that belongs to a lock; scheduled work, elections and *reservations* (locks that are held by names
+instead of processes) keep their state there. The tables have a long or non-ASCII path as a hash, its *stored name*.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

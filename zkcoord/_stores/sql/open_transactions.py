@@ -2,7 +2,8 @@
 Finds the open transaction that blocks a lock that has no holder, for the command ``zkcoord why``.
 
 A holder can *fence* a transaction of its own: that transaction then locks the lock's row in ``zkcoord_locks``. The row
-lock outlasts the holder's lease, so nobody can acquire the lock until the transaction ends.
+lock outlasts the holder's *lease*, the time for which it has the lock without a renewal, so nobody can acquire the lock
+until the transaction ends.
 
 A *probe* is a query for that row lock. The *token* is a holder's fencing number, and *data* describes the holder.
 
@@ -30,7 +31,7 @@ _LASTS_S = 0.1
 #: lock's name in the table.
 _STATEMENTS = {
     # Fragment: the row of an exclusive lock that was released or has expired. `until` is the end of the lease. The row
-    # of a semaphore or read/write lock has the owner `SHARED_OWNER`.
+    # of a semaphore or read/write lock has `SHARED_OWNER` as its `owner`, the holder's id.
     "unheld": f"name = :name AND until <= {{now}} AND owner <> '{SHARED_OWNER}'",
     # MySQL: returns the last holder's token and data if its lease has expired. A release empties `owner`. On MySQL it
     # waits for the fence, so a released lock needs no probe.

@@ -2,8 +2,8 @@
 zkcoord's tables: creates them, or lists the privileges that a restricted user needs.
 
 ``zkcoord_locks`` has rows for the locks and their waiters. ``zkcoord_records`` has *records*: small values that belong
-to a lock and outlast its holders, such as the state of a job. The headers of `backend.py` and `records.py` describe the
-columns. A client may have a *prefix*, which is put before the names of its tables.
+to a lock and outlast its holders, such as the state of an election. The headers of `backend.py` and `records.py`
+describe the columns. A client may have a *prefix*, which is put before the names of its tables.
 
 A `SqlSession` is a connection to PostgreSQL or MySQL. Its `rows` runs a statement, and returns all rows.
 """
@@ -71,7 +71,7 @@ def make_table(connection: Any, table: str, prefix: str) -> None:
     except Exception as error:
         if not is_duplicate_table(error):
             # As a rule, an unknown error that repeats is retried if other requests have worked. With this mark, it is
-            # reported as a refusal even then: a job reads first, and a read works without a table.
+            # reported as a refusal even then: a caller may have read first, and a read works without a table.
             mark_never_succeeded(error)
             raise
         return

@@ -130,7 +130,7 @@ def error_for(
         case m.Stopped(m.Refused(refused_path, error)):
             refusal = refusal_error(refused_path, error, coordinator)
             # If others were ahead at first, the server had let the acquire wait, so the credentials have worked. With
-            # this flag, a recipe's background work retries after the refusal, instead of ending.
+            # this flag, background work, such as an election's, retries after the refusal, instead of ending.
             refusal._follows_success = bool(acquire.first_position)
             return refusal
         case m.Stopped(_, position):  # the timeout has passed
