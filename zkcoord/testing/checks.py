@@ -6,7 +6,7 @@ of an acquire. Its *token* is a fencing token, and its *local deadline* is the t
 no other client gets the lock.
 
 * `exclusion`: the grants of two clients never overlap, each counted up to its local deadline
-* `one_holder`: once a second client has seen itself holding the lock, the first one no longer does
+* `one_holder`: once a second holder (a client and its token) has seen itself holding the lock, the first no longer does
 * `token_order`: later grants have larger tokens
 * `progress`: after a fault, some client gets the lock in time
 * `completion`: every call has ended
@@ -113,7 +113,11 @@ def exclusion(events: Iterable[Event]) -> list[Violation]:
 
 
 def one_holder(events: Iterable[Event]) -> list[Violation]:
-    """Return the events in which a client still sees itself holding after another client has."""
+    """
+    Return the events in which a holder still sees itself holding after a later holder has.
+
+    A holder is a client with one token, so the later one may be the same client with another token.
+    """
     violations = []
     for path, held_events in _by_path(_held_events(events)).items():
         # For each earlier holder (client and token), the event in which another holder was seen after it.

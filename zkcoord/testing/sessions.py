@@ -1,5 +1,7 @@
 """Expire a client's session on the server at once, as a long network partition or pause would."""
 
+# A *coordinator* has zkcoord's connection to ZooKeeper, which is a `KazooClient`.
+
 from typing import Any
 
 from kazoo.client import KazooClient

@@ -42,7 +42,7 @@ def parse_old(name: str) -> ItemName | None:
 
 async def begin_conversion_async(record: Record, client: Client, deadline: Deadline) -> None:
     """Replace a record of version 1 by `record`, marked as ``converting``. Leave any other record as it is."""
-    # A `Record` encodes the JSON of a recipe's znode. It has version 1 by default; `record` has version 2.
+    # A `Record` encodes the JSON in the znode PATH. It has version 1 by default; `record` has version 2.
     old_data = Record(record.path, "work-queue").encode()
     await _replace_record_async(record, old_data, record.encode(converting=True), client, deadline)
 
@@ -120,7 +120,7 @@ async def _move_batch_async(
             elif node:
                 target = f"{source}/{entry.priority:04d}" if directory == "items" else source
                 # Version 1 counts attempts by its claims: each has created and deleted a child, and so added 2 to
-                # `cversion`. The new znode begins at 0, so they go into its name.
+                # `cversion`. The new znode begins at 0, so the attempts go into its name.
                 name = item_prefix(
                     entry.priority, entry.due_ms, entry.earlier_attempts + node.stat.cversion // 2, entry.id
                 )

@@ -136,7 +136,7 @@ class ConsumerPool:
         they use up no attempt if the process exits next.
         """
         if _must_not_wait():
-            deadline = Deadline(0)
+            deadline = Deadline(0)  # already over, so the workers are only checked
         caller = _calling_worker()
         try:
             if caller is not None:
