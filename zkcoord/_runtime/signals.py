@@ -153,7 +153,7 @@ def must_not_wait(*, is_awaited: bool = False) -> bool:
 
 def raised_by_handler(error: BaseException | None, earlier: BaseException | None) -> BaseException | None:
     """
-    Return a signal handler's exception if `error` is one, or if a driver has raised `error` in its place.
+    Return a signal handler's exception if `error` is one, or if a library has raised `error` in its place.
 
     Args:
         earlier: the exception that the caller was already handling. It does not count, nor does its context.

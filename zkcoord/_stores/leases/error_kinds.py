@@ -2,7 +2,7 @@
 Distinguishes a Redis or SQL server that refuses this client from one that is down, and makes the errors for both.
 
 Only a server that is down, an *outage*, is worth waiting for. A *refusal* means that a setting or a
-permission is wrong, and becomes a `ConfigError`. Each store classifies its driver's errors as an `ErrorKind`.
+permission is wrong, and becomes a `ConfigError`. Each store classifies its client library's errors as an `ErrorKind`.
 What follows from a kind is the same on all stores.
 
 If a running server returns the same unrecognized error for 3 s, and this client has never succeeded, the wait
@@ -41,7 +41,7 @@ _CANNOT_OPEN_FILE_TEXT = (
 
 
 class ErrorKind(Enum):
-    """What an error of a driver means."""
+    """What an error of a client library means."""
 
     OUTAGE = auto()  # no server has answered, or its error is known to pass
     STARTING = auto()  # the server is about to serve
@@ -106,7 +106,7 @@ def rejection_error(error: Exception, hint: str = "") -> ConfigError:
     """
     Return the error for a refusal. `hint` says which permissions to grant, if that is known.
 
-    The driver's text is only a note, since the message may reach a web page.
+    The library's text is only a note, since the message may reach a web page.
     """
     text = _CANNOT_OPEN_FILE_TEXT if "unable to open database file" in str(error) else _REJECTED_TEXT
     # This makes a `ConfigError` with a message and a note. It is marked as a denial, which may pass, so that
@@ -155,7 +155,8 @@ class UnknownErrorCounter:
     Counts `ErrorKind.UNKNOWN` errors until the first success.
 
     No list has all refusals of all servers, proxies and languages. But if nothing has worked yet, and a running server
-    gives the same error again and again, the settings are the likely cause. After a success they are not.
+    gives the same error again and again, the settings are the likely cause. After a success, the settings are not to
+    blame.
 
     Attributes:
         has_succeeded: set by the counter's user at the first success.

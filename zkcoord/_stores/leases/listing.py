@@ -2,9 +2,10 @@
 Turns a Redis or SQL store's listing of a lock into `Member` objects for operators, and breaks a holder for them.
 
 A *member* is a holder or waiter. A plain lock has one holder. A semaphore or read/write lock is stored like a plain
-lock with the owner `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's *lease* expires
-unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says when it began to wait, in µs.
-An entry's `data` is the *description* of its process, in JSON. To *break* a holder is to end its hold by force.
+lock with the *owner* (holder's id) `SHARED_OWNER`, whose data lists the real members, the *participants*. A holder's
+*lease* expires unless the holder renews it. A `QueueEntry` with a `sequence` is a waiter; the number says when it began
+to wait, in µs. An entry's `data` is the *description* of its process, in JSON. To *break* a holder is to take the lock
+from it by force.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,7 @@
-"""Keeps the passwords of stores out of errors. Drivers quote what they cannot parse, and servers what they reject."""
+"""
+Keeps the passwords of stores out of errors. Client libraries quote what they cannot parse, and servers what they
+reject.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +16,7 @@ _IN_URL = re.compile(r"://[^:/]*:(.*)@", re.DOTALL)
 _IN_OPTION = re.compile(r"(?i)(?:password|passwd|pwd) ?= ?('[^']*'|[^&\s]+)")
 
 #: Matches a password that is not known here, such as one that the user's function reads, or a part of a password. It is
-#: recognized by the text before it in a driver's or server's message, which each alternative captures.
+#: recognized by the text before it in a library's or server's message, which each alternative captures.
 _QUOTED = re.compile(
     r"(://[^:/\s]*:)\S*(?=@)|(password=)\S+|(host(?: name)? ['\"])\S*(?=@)"
     r"|(with args beginning with: |percent-encoded (?:token|value): |unexpected spaces found in ).*"

@@ -87,7 +87,8 @@ def waiter_entry_after(
     Return the entry for the next request. `waiters` is how many acquires of this process wait on the store.
 
     The more there are, the longer their pauses, and so the longer the entry lasts. But if this process dies,
-    the entry must not block others for longer than a lease, or than a new entry lasts if that is more.
+    the entry must not block others for longer than a lease (the time for which a dead holder would), or than a new
+    entry lasts if that is more.
     """
     # The store has reported no entry for this waiter.
     if not reply.sequence:

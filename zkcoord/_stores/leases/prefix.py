@@ -1,4 +1,4 @@
-"""The prefix that keeps applications apart on one Redis server or database, as a chroot does on ZooKeeper."""
+"""The prefix that keeps applications apart on one Redis server or database, as a root path does on ZooKeeper."""
 
 import re
 from dataclasses import dataclass, field

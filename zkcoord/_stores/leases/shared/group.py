@@ -50,7 +50,7 @@ class LeaseGroup:
         """
         Return (data, session, token) for each member, by id. The session is always 0, since only ZooKeeper has any.
 
-        Raises `QueueConflictError` if a lock or another recipe uses the path.
+        Raises `QueueConflictError` if a lock or anything else uses the path.
         """
         server = self._server
         path = self._record.path
@@ -58,8 +58,8 @@ class LeaseGroup:
         members = (
             (run_with_retries(server, GroupReader(server, path).read, deadline.remaining())).checked().members
         )
-        # Without members, the path may belong to a *recipe* of another kind, such as a job; this then raises.
-        # `own_lock_path` exempts the group's own lock.
+        # Without members, the path may belong to another *recipe* (a tool built on locks), such as an election; this
+        # then raises. `own_lock_path` exempts the group's own lock.
         if not members:
             LeaseStore(server, path, DEFAULT_LEASE_S).check_no_other_recipe(
                 self._record, deadline, own_lock_path=path

@@ -1,9 +1,10 @@
 """
 `LeaseGroupMember`: keeps one process listed as a member of a group on Redis or SQL.
 
-A member has an id and a text of data. It is stored as a *reader*: a grant of the read side of the read/write
-lock at the group's path. The reader's lease expires unless it is renewed, so a dead member disappears. Each
-reader has a *token*, a number that is larger for later readers. `group_reader` has the stored form.
+A *group* is a list of live processes, its *members*. A member has an id and a text of data. It is stored as a *reader*:
+a grant of the read side of the read/write lock at the group's path. The reader has a *lease*: it expires unless it is
+renewed, so a dead member disappears. Each reader has a *token*, a number that is larger for later readers.
+`group_reader` has the stored form.
 
 1. To join, the member waits until no other member has its id, and adds a reader.
 2. It has joined once the store lists that reader, and no older reader that has or may have this id. Otherwise
@@ -52,7 +53,7 @@ class LeaseGroupMember(PersistentEntry):
     whenever the caller joins, changes the data or leaves.
 
     The entry's data is the member's text in UTF-8, with surrogates. `record` only has the group's path and
-    serves to detect other recipes there; no record is written.
+    serves to detect other uses of that path; no record is written.
     """
 
     def __init__(self, server: LeaseServer, record: RecordFormat, id: str) -> None:
@@ -134,12 +135,12 @@ class LeaseGroupMember(PersistentEntry):
         # `remaining` is 0 once the reader's lease is lost.
         if self._reader and self._has_joined and self._reader.remaining():
             await self._set_reader(text, self._token)
-            # `_set_reader` has cleared this if the old reader was gone. The member then joins anew.
+            # `_set_reader` has cleared `_has_joined` if the old reader was gone. The member then joins anew.
             if self._has_joined:
                 return self._reader
         await self._set_reader(None)
         members = (await self._read_group()).members
-        # Only the first member checks that no other recipe uses the path. The group's own lock is no conflict.
+        # Only the first member checks that nothing else uses the path. The group's own lock is no conflict.
         if not members:
             store = AsyncLeaseStore(self._server, self.path, DEFAULT_LEASE_S)
             await store.check_no_other_recipe(

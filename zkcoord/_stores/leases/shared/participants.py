@@ -6,8 +6,8 @@ Redis and SQL store them as one text, the *participant list*, in one of these fo
     {"v":1,"label":"semaphore","permits":3,"kept":false,"members":"ENTRY;ENTRY;"}
     {"v":1,"label":"read/write lock","members":"ENTRY;ENTRY;"}
 
-The list is JSON with a label, so that clients that take it for the holder of a plain lock show what it is. Its *header*
-is all before the first entry. An entry has the fields of `Participant`, with spaces between them.
+The list is JSON with the field ``label``, so that clients that take the list for the holder of a plain lock show what
+it is. Its *header* is all before the first entry. An entry has the fields of `Participant`, with spaces between them.
 
 A *member* is one holder or waiter, and its *owner* is its unique id. Its `Rule` says whom it waits for: the rule's
 *weight* is a number of permits, or 0 in a read/write lock; its *marker* names its kind, such as reader; and its
@@ -66,7 +66,8 @@ class Participant(NamedTuple):
     demand: str  # "r" to read, "w" to write, or a number of permits
     state: str  # `JOINED`, `HOLDS`, or `BROKEN` with a time
     serial: int  # counts the member's writes, so that it recognises its last write
-    # The fencing token. In an entry that is about to be written, `TOKEN_PLACEHOLDER` has the store fill in a new one.
+    # The fencing token, a number that rises with each new holder. In an entry that is about to be written,
+    # `TOKEN_PLACEHOLDER` has the store fill in a new one.
     token: int | str
     # The expiry by the store's clock. In an entry that is about to be written, it may be `EXPIRY_PLACEHOLDER`.
     expires_at_us: int | str
@@ -258,8 +259,8 @@ class Participants:
 
     def conflict_error(self, rule: Rule) -> ZkCoordError | None:
         """Return an error if the path has another kind of lock than `rule` needs, or an unknown format."""
-        # Unlike a member's `owner`, this says what is at the path: a participant list, a reservation (a recipe whose
-        # places belong to names), the holder of a plain lock, whose data is then `text`, or nothing ("").
+        # Unlike a member's `owner`, this says what is at the path: a participant list, a reservation (a lock that names
+        # hold instead of processes), the holder of a plain lock, whose data is then `text`, or nothing ("").
         owner = self.snapshot.owner
         text = self.snapshot.text
         if owner == RESERVED_OWNER:

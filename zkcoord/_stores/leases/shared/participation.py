@@ -9,8 +9,8 @@ waiter's only for a few seconds, so that a dead waiter does not block others for
 they expire.
 
 The store only appends and replaces entries, and replies with the whole list. The client reads from that list whether it
-holds the lock. The *paired* member is the same caller's member on the other side of a read/write lock, during an
-upgrade or downgrade.
+holds the lock. Its *grant* is the moment when it gets the lock. The *paired* member is the same caller's member on the
+other side of a read/write lock, during an upgrade or downgrade.
 
 A member's `Rule` says what it wants: `weight` is its number of permits, or 0 in a read/write lock, and `limit` is the
 semaphore's total according to the caller, or None. In a written entry, the store replaces `TOKEN_PLACEHOLDER` by a new

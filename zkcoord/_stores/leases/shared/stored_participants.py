@@ -51,7 +51,7 @@ from zkcoord._stores.leases.shared.participants import (
 from zkcoord._stores.leases.waiters import WaiterRegistry
 from zkcoord.errors import ZkCoordError
 
-#: A persistent limit is kept for this many µs after its last use. That is longer than a yearly job pauses.
+#: A persistent limit is kept for this many µs after its last use. So it survives if it is used only once a year.
 PERSISTENT_LIMIT_TTL_US = 400 * 86_400 * 1_000_000
 
 
