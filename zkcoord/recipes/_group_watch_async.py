@@ -1,8 +1,9 @@
 """
 Follows the members of a group on Redis or SQL. These stores have no watches, so it polls.
 
-On ZooKeeper, a config watch follows the children of the group's znode, and calls a callback after each change. The
-subclass here replaces the watch's methods that depend on ZooKeeper.
+A *member* is a process that has joined the group. On ZooKeeper, the base class, a *config watch*, follows the children
+of the group's znode, and calls a callback after each change. The subclass here replaces the methods that depend on
+ZooKeeper, and only the base class calls them. It passes each state from `_states_of` to `_read`.
 """
 
 from collections.abc import Callable
@@ -18,8 +19,8 @@ class AsyncGroupWatch(AsyncConfigWatch):
     """
     The watch that ``AsyncGroup.follow`` returns on Redis and SQL.
 
-    `Config.value` has the members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the fencing token of the
-    newest change.
+    `Config.value` has the members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the *token* of the newest
+    change: a number that is larger for later changes.
     """
 
     def __init__(self, store: AsyncGroupStore, on_change: Callable[[Config], object] | None) -> None:

@@ -34,7 +34,7 @@ HELP = (
     ("q, Ctrl-C", "quit"),
 )
 
-#: Sorts a lock without a known start of its hold after all others.
+#: Sorts a lock after all others if it is unknown since when it is held.
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 

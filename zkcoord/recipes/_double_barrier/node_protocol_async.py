@@ -184,7 +184,8 @@ class AsyncNodeProtocolMember(AsyncBarrierMember):
                 if number := self._round_in(state):
                     return number
                 children = await self._list_children(deadline)
-                # If a watch has fired, read again. That saves most members a large write that would fail.
+                # If a watch has fired, read again; `wait(0)` only checks. That saves most members a large write that
+                # would fail.
                 if await watches.wait(0):
                     continue
                 state = state.with_leavers(children.leaving)

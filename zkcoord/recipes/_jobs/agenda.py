@@ -1,9 +1,9 @@
 """
 The rules of a timer: which planned time is due, and which missed run is caught up. No I/O and no clock.
 
-A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the *planned times* of their schedules. A
-*slot* is the run that belongs to one planned time. To *catch up* is to run a slot after its time has passed.
-A job's stored *plan* says which slot the job has reached, on any host.
+A *job* is work that only one of several hosts should do each time. A *timer* is `Scheduler` or ``zkcoord cron``, which
+start jobs at the *planned times* of their schedules. A *slot* is the run that belongs to one planned time. To *catch
+up* is to run a slot after its time has passed. A job's stored *plan* says which slot the job has reached, on any host.
 """
 
 import heapq
@@ -114,7 +114,7 @@ def latest_start(pending_run: PendingRun, catch_up_s: float | None) -> float:
     """
     if catch_up_s is None:
         return pending_run.next_planned_at
-    # The slot of a first attempt comes from `planned_slot`, so its `asked` is its planned time.
+    # The slot of a first attempt comes from `planned_slot`, so its `asked`, the time of the start, is its planned time.
     return min(
         pending_run.next_planned_at, pending_run.slot.asked + max(catch_up_s, ON_TIME_S + pending_run.paced_s)
     )

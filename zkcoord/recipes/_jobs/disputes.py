@@ -1,11 +1,11 @@
 """
 The rules by which timers with different schedules for one job agree on one of them. No I/O and no clock.
 
-A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A *slot* is the run that belongs to one planned time, and its
-`asked` is that time. A *gap* is the time between two planned times, and to *catch up* a slot is to run it late. A
-`JobHistory` is the content of the job's *record* in the store: its schedule, its last attempts, and its *plan*. The
-plan says which slot the job has reached, when its next run is *expected*, and when that run is *overdue*, so that
-monitoring reports it as missing.
+A *job* is work that only one of several hosts should do each time. A *timer* is `Scheduler` or ``zkcoord cron`` on one
+host. A *slot* is the run that belongs to one planned time, and its `asked` is that time. A *gap* is the time between
+two planned times, and to *catch up* a slot is to run it late. A `JobHistory` is the content of the job's *record* in
+the store: its schedule, its last attempts, and its *plan*. The plan says which slot the job has reached, when its next
+run is *expected*, and when that run is *overdue*, so that monitoring reports it as missing.
 
 The job's record has one schedule, and only hosts with that schedule run the job. A timer with a conflicting schedule, a
 *rival*, may replace it once those hosts are gone. Idle timers send no requests, so a rival cannot simply ask them:

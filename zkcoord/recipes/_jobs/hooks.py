@@ -2,7 +2,8 @@
 """
 Calls the user's ``on_end=`` hook of a job, with a timeout. Whatever the hook does, the job's result stays.
 
-The hook is called when a *slot*, which is one scheduled time or named run of the job, is done or has failed for good.
+A *job* is work that only one of several hosts should do each time. The hook is called when a *slot*, which is one
+scheduled time or named run of the job, is done or has failed for good.
 """
 
 import threading

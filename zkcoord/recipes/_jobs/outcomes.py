@@ -1,8 +1,9 @@
 """
 How the work of a job has ended, in the terms of a command: exit code 0, another code, or an interruption.
 
-A *slot* is one occasion on which one of several hosts should run a job. An *attempt* is one start of the slot's work,
-under the job's lock. A *call* is one host's part in the slot, in which it makes any number of attempts, or none.
+A *job* is work that several hosts are ready to do, and a *slot* is one occasion on which one of them should do it. An
+*attempt* is one start of the slot's work, under the job's lock. A *call* is one host's part in the slot, in which it
+makes any number of attempts, or none.
 """
 
 import re

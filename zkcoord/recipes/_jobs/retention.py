@@ -1,9 +1,9 @@
 """
 Which named slots a job keeps, and when it searches for those that it may forget. No I/O.
 
-A *slot* is one occasion on which a job runs once, and has a record that says so. Either a schedule names the
-slot by its time, or the caller gives a name, such as that of a migration: that is a *named slot*. To *forget*
-a slot is to delete its record, after which it can run again.
+A *job* is work that several hosts are ready to do. A *slot* is one occasion on which it runs once, and has a record
+that says so. Either a schedule names the slot by its time, or the caller gives a name, such as that of a migration:
+that is a *named slot*. To *forget* a slot is to delete its record, after which it can run again.
 
 By default, a job keeps its newest `KEPT_NAMES` named slots, and all that are younger than `REMEMBER_S`. Only
 a *sweep*, which lists the slots and reads a limited number of them, can find out which those are. So the

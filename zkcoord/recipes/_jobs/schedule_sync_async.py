@@ -1,12 +1,13 @@
 """
 Makes a timer's schedule the stored schedule of its job, or stands by while other hosts have another.
 
-A *timer* is `Scheduler` or ``zkcoord cron`` on one host. A job stores one schedule, and only timers with that
-schedule run it. When a timer with another schedule appears, as in a deployment, it opens a *dispute*, which
-is a record below the job. The hosts with the stored schedule then write *heartbeats* to that record, and the
-other timers may replace the schedule once the heartbeats stop. `disputes` has the rules. A *slot* is the run
-that belongs to one planned time, and its `asked` is that time. The job's record is its *history*: its schedule,
-its last attempts, and its *plan*, which says which slot it has reached and when the next run is expected.
+A *job* is work that only one of several hosts should do each time. A *timer* is `Scheduler` or ``zkcoord cron`` on one
+host. A job stores one schedule, and only timers with that schedule run it. When a timer with another schedule appears,
+as in a deployment, it opens a *dispute*, which is a record below the job. The hosts with the stored schedule then write
+*heartbeats* to that record, and the other timers may replace the schedule once the heartbeats stop. `disputes` has the
+rules. A *slot* is the run that belongs to one planned time, and its `asked` is that time. The job's record is its
+*history*: its schedule, its last attempts, and its *plan*, which says which slot it has reached and when the next run
+is expected.
 
 In a dispute, `holder` is the schedule that has sent the last heartbeat, `rival` is the conflicting schedule, and
 `beat_s` is the time between two heartbeats. While it lasts, each host reads the job's records every 1 to 25 s, and

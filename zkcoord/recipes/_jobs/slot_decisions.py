@@ -57,8 +57,8 @@ def decide_attempt(
     Args:
         slot, fields, history: the slot, the fields of its record, and the job's last attempts.
         attempts: give up after this many attempts; None = never.
-        waiters: the owner names in the lock's queue, which show the slots that hosts wait for. The slot is
-            skipped if a later slot is among them.
+        waiters: the names under which hosts are in the lock's queue, which show the slots that hosts wait for. The slot
+            is skipped if a later slot is among them.
         can_be_overtaken: whether the slot is skipped if it has waited for a long run, and a later slot has
             had the lock before it.
     """

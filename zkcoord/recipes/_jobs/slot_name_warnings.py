@@ -1,9 +1,9 @@
 """
 Recognizes the name of a slot that was probably meant as a schedule, or should have been expanded.
 
-The user gives a job one text as its *slot*. A text that is no valid schedule counts as a *name*, and the job
-then runs only once, ever. So a *suspect* name, such as "every night" or "$DATE", gets a warning, and is
-refused if it is surely a mistake.
+A *job* is work that only one of several hosts should do each time. The user gives a job one text as its *slot*. A text
+that is no valid schedule counts as a *name*, and the job then runs only once, ever. So a *suspect* name, such as "every
+night" or "$DATE", gets a warning, and is refused if it is surely a mistake.
 """
 
 import difflib

@@ -1,8 +1,9 @@
 """
 Recognizes the exceptions and values with which a job's function signals to its task queue, such as Celery's `Retry`.
 
-zkcoord normally retries a function that fails, until its *slot*, which is one scheduled time or named run of
-the job, has used up its attempts. But the queue must get such a signal at once, so the signal ends the call.
+A *job* is work that only one of several hosts should do each time. zkcoord normally retries a function that fails,
+until its *slot*, which is one scheduled time or named run of the job, has used up its attempts. But the queue must get
+such a signal at once, so the signal ends the call.
 
 A signal counts as a failed attempt, except that of Celery's `Task.replace`. Otherwise the queue's own retries, after
 each start by its scheduler, would repeat failing work beyond ``attempts``. Classes and methods are known by their

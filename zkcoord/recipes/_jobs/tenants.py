@@ -1,11 +1,11 @@
 """
 Finds calls of a job with a fixed path that were meant for different things, such as tenants. No I/O.
 
-A job runs once for each *slot*, which is a scheduled time or a name. Calls with the same path are one job, so
-only the first of them runs in a slot. Each attempt at the work therefore stores a digest of the required
-arguments that *identify* a thing: strings, integers, UUIDs, enums and the keys of models. A call that is
-skipped compares its own digest with the stored one. Times, flags and other objects are left out, since they
-differ between calls that mean one job.
+A *job* is work that one of several hosts does once for each *slot*, which is a scheduled time or a name. Calls with the
+same path are one job, so only the first of them runs in a slot. Each attempt at the work therefore stores a digest of
+the required arguments that *identify* a thing: strings, integers, UUIDs, enums and the keys of models. A call that is
+skipped compares its own digest with the stored one. Times, flags and other objects are left out, since they differ
+between calls that mean one job.
 
 Hosts of different releases compare their digests, so the way in which one is computed must not change.
 """

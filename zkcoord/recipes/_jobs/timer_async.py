@@ -1,10 +1,10 @@
 """
 The timer under `Scheduler` and ``zkcoord cron``: starts each job at the planned times of its schedule.
 
-Every host has a timer, and none leads: the job's lock and records decide which host does the work. A *slot* belongs
-to one planned time, and a *run* here is this host's part in a slot, in which it waits, works or retries. To *catch
-up* is to run a slot whose time was missed. A run is *hung* if its function is still running well after
-``max_hold``, the job's time limit, and cannot be stopped.
+A *job* is work that only one of several hosts should do each time. Every host has a timer, and none leads: the job's
+lock and records decide which host does the work. A *slot* belongs to one planned time, and a *run* here is this host's
+part in a slot, in which it waits, works or retries. To *catch up* is to run a slot whose time was missed. A run is
+*hung* if its function is still running well after ``max_hold``, the job's time limit, and cannot be stopped.
 
 The store has one schedule for each job, and hosts may disagree on it, as during a deployment. The timer runs a job
 only while the stored schedule is its own. A *poll* reads that schedule, and replaces it with this timer's if the
@@ -525,9 +525,10 @@ class AsyncJobTimer:
         Handle a poll's error.
 
         - After an outage of the store, poll again soon. Only the first failure of an outage is a warning.
-        - Any other error, as when another recipe uses the path, is logged, and no poll is planned. The job may run
-          instead, so that each planned time tries again, and reports its own error. But if the job is known to have
-          another schedule, its due slot is dropped: that run would be refused again, and cause the same poll.
+        - Any other error, as when the path belongs to something other than a job, is logged, and no poll is planned.
+          The job may run instead, so that each planned time tries again, and reports its own error. But if the job is
+          known to have another schedule, its due slot is dropped: that run would be refused again, and cause the same
+          poll.
         """
         state = start.state
         if is_outage(error):

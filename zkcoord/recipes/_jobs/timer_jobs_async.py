@@ -1,10 +1,11 @@
 """
 A job of a timer, and this host's part in one of its slots.
 
-A *timer* is `Scheduler` or ``zkcoord cron``, which start jobs at the planned times of their schedules. A *slot* belongs
-to one planned time, and only one host does its work. On each host, a *loop* (`SlotLoop`) waits for the job's lock, and
-makes *attempts* at the work until the slot has ended. ``max_hold`` is the longest time for which an attempt may keep
-that lock. An attempt is *hung* if it is still running well after ``max_hold``, and cannot be stopped.
+A *job* is work that only one of several hosts should do each time. A *timer* is `Scheduler` or ``zkcoord cron``, which
+start jobs at the planned times of their schedules. A *slot* belongs to one planned time, and only one host does its
+work. On each host, a *loop* (`SlotLoop`) waits for the job's lock, and makes *attempts* at the work until the slot has
+ended. ``max_hold`` is the longest time for which an attempt may keep that lock. An attempt is *hung* if it is still
+running well after ``max_hold``, and cannot be stopped.
 """
 
 import logging
@@ -49,7 +50,8 @@ class AsyncTimerJob:
         catch_up_s: how late its first attempt at a slot may begin; None = until the next slot is due.
     """
 
-    #: The ``max_hold`` of work that nothing can stop, which the timer then leaves behind.
+    #: The ``max_hold`` of work that nothing can stop, which the timer then leaves behind. `Scheduler` sets it for a
+    #: plain function. With infinity, no attempt counts as hung.
     unstoppable_after_s: float = math.inf
 
     #: Whether its work does not depend on the planned time, so that it can retry a slot of a former schedule.
@@ -62,7 +64,10 @@ class AsyncTimerJob:
         self.catch_up_s = catch_up_s
 
     async def run_slot(self, slot: Slot, admit: Callable[[AsyncSlotLoop], None]) -> None:
-        """Make the job's loop for `slot`, pass it to `admit`, which configures it, and then run it."""
+        """
+        Make the job's loop for `slot`, pass it to `admit`, which configures it, and then run it.
+        `SlotParticipation.run_slot` calls this, and handles its errors.
+        """
         raise NotImplementedError
 
     def log_event(
@@ -137,7 +142,7 @@ class AsyncSlotParticipation:
         self.loop: AsyncSlotLoop | None = None
         self.has_first_reply = False  # whether the store has replied to a read of the slot
         self.has_other_schedule = False  # whether the slot was refused, since the job has another schedule
-        self.hung_at = math.inf  # when the current attempt counts as hung
+        self.hung_at = math.inf  # when the timer counts the current attempt as hung; infinity = never
         self._stopped = stopped
         self._on_progress = on_progress
 

@@ -1,11 +1,12 @@
 """
 Runs each time of a schedule once on hosts that read one time zone differently. No I/O.
 
-A *slot* is the run of a job at one planned time, its `due`. Its `asked` is when this host started the job.
-The job's stored *plan* names the newest slot that any host has reached, and its *history* has the last few
-runs. A *forced* start repeats a slot on purpose. A plan has the `due` and `asked` of its slot, and in `next_at`
-the time of the next run. ``slot.plan`` is the plan that the job would have once it has reached that slot. A
-*timetable* is a parsed schedule, which gives the planned times in a zone, or at a fixed `offset_s` from UTC.
+A *job* is work that only one of several hosts should do each time. A *slot* is the run of a job at one planned time,
+its `due`. Its `asked` is when this host started the job. The job's stored *plan* names the newest slot that any host
+has reached, and its *history* has the last few runs. A *forced* start repeats a slot on purpose. A plan has the `due`
+and `asked` of its slot, and in `next_at` the time of the next run. ``slot.plan`` is the plan that the job would have
+once it has reached that slot. A *timetable* is a parsed schedule, which gives the planned times in a zone, or at a
+fixed `offset_s` from UTC.
 
 A zone's name has several *readings*, that is, offsets from UTC, if /etc/localtime is mounted, which in most
 images replaces the file of Etc/UTC, or if the hosts' tzdata differ. To refuse such a host could stop a whole

@@ -64,8 +64,7 @@ class ShardElection(LeaderElection):
                 rolled back.
         """
         if may_come_back:
-            # The base class reads this. Without it, it rolls nothing back after a stop, since the program may still
-            # commit.
+            # Without this flag, the base class rolls nothing back after a stop, since the program may still commit.
             self._may_come_back = True
         self.stop(0)
 
@@ -123,8 +122,8 @@ class ShardElection(LeaderElection):
         token = None
         while self.is_offered and not self._stopped.is_set():
             holder = self._store.holder(Deadline(_READ_LEADER_TIMEOUT_S))
-            # Each term has its own token, so another token than at the first read means that the helper's term has
-            # ended.
+            # Each term has its own number, its *token*. So another token than at the first read means that the helper's
+            # term has ended.
             if holder is None or token not in (None, holder.token):
                 return
             token = holder.token

@@ -7,8 +7,8 @@ to leave room for a process that waits; its *owner* is the name of that process'
 
 A *record* is a small JSON document with a lifetime. A *reservation* is a lock that names hold instead of processes, and
 a *place* is the record of one such holder. All records of a rate limit have the *outer fields* of a place: its
-lifetime, its holder, a token, and how many places may exist at once. So the cleanup of reservations and ``zkcoord gc``
-know when they expire:
+lifetime, its holder, a *token* (a serial number), and how many places may exist at once. So the cleanup of reservations
+and ``zkcoord gc`` know when they expire:
 
 - ``PATH/%place-rate-TOKEN`` is the *rate record*. It has the recent starts of each window, and the claims of processes
   that wait.
@@ -200,7 +200,7 @@ class Snapshot:
     def _decode(self, stored: StoredRecord) -> None:
         """Fill `rows`, `windows` and `claims` from the rate record. Raise `QueueConflictError` if it is unreadable."""
         # `decode` returns the fields of the JSON, or None for empty data. It raises `QueueConflictError` if the data
-        # are of another recipe or version, or if one of the fields that are named here is wrong.
+        # are of another kind or version, or if one of the fields that are named here is wrong.
         outer_form = Record(self.path, "reservation", ttl_ms=int, holder=str, token=int, places=int)
         try:
             self._decode_fields(outer_form.decode(stored.data) or {}, stored.changed_ms)

@@ -5,7 +5,7 @@ A *window* is one limit, such as 100 starts a minute. The *main* window has the 
 *rate record* stores the recent starts of all windows, and a *claim* for each process that waits. A *pause* is a record
 that delays the calls that have no start yet.
 
-Release 2.3.0 instead stored each start as a record of its own, in the form of a reservation's *place*: a record with a
+Release 2.3.0 instead stored each start as a record of its own, in the form of a *place*: a record with a
 lifetime, the name of its *holder*, and the number of places that this holder allows.
 """
 

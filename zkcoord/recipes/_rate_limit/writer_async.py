@@ -6,8 +6,8 @@ A *call* waits for permission to make one rate-limited request, and its *start* 
 *claim* for each process that waits, for which the others leave room. A *booking* is a start that is stored for one
 call. A call that is much too late for its start would not be counted at its true time, so it asks for a new one.
 Other records are a *pause*, which delays all new starts, and a *quiet request*, by which a slow writer asks the
-others not to write for a moment. The records are stored like those of a *reservation*, the recipe that gives a
-limited number of places to names, and are read and written through the same kind of store.
+others not to write for a moment. The records are stored like those of a *reservation*, which gives a limited number of
+places to names, and are read and written through the same kind of store.
 
 The writer works in *rounds*. A round reads the records, lets a `Plan` decide which calls start when, and stores the
 plan with at most one compare-and-set. Only then does it notify the calls. A writer that loses the race for that
@@ -319,10 +319,10 @@ class AsyncWriter(AsyncSharedWorker):
         Add an empty rate record, unless another process does so first. The next round then books the calls.
 
         It is added as a reservation adds its records: under the lock in which a reservation's callers queue, and
-        named after that lock's fencing token. A caller of release 2.3.0 holds that lock while it counts the records
-        of recent starts and adds its own, so the rate record cannot appear between those two steps. The token gives
-        each rate record a new name. That matters on ZooKeeper, where a record that is created again has its first
-        version again: a late write could match that.
+        named after that lock's *token*, a number that grows with each holder. A caller of release 2.3.0 holds that lock
+        while it counts the records of recent starts and adds its own, so the rate record cannot appear between those
+        two steps. The token gives each rate record a new name. That matters on ZooKeeper, where a record that is
+        created again has its first version again: a late write could match that.
         """
         # Now and then, this deletes the expired records of nearby paths. The shortest timeout limits its time.
         await sweep_sometimes_async(self._store, min(call.timeout_s for call in calls))
@@ -330,8 +330,9 @@ class AsyncWriter(AsyncSharedWorker):
         wait_s = min(_QUEUE_LOCK_STEP_S * self._lost_races, MAX_SLEEP_S)
         deadline = self._request_deadline()
         try:
-            # `answer_by` is how long a slow server may take if `wait_s` is 0. The owner is unique, so that the lock
-            # is never re-entered, and tells a reservation's callers that this one allows 1 place.
+            # `answer_by` is how long a slow server may take if `wait_s` is 0. The *owner*, the name under which this
+            # writer queues, is unique, so that the lock is never re-entered, and tells a reservation's callers that
+            # this one allows 1 place.
             async with self._store.lock(
                 answer_by=deadline, timeout=wait_s, owner=new_queue_owner(1)
             ) as grant:

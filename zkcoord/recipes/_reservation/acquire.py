@@ -3,9 +3,9 @@
 Acquires a place of a reservation, and now and then deletes the expired places of other reservations.
 
 A reservation has a limited number of *places*. A place belongs to a name, its *holder*, and not to a process. It is
-stored as a *record* with a lifetime and a fencing *token*. An acquire for a name that has a place *renews* it,
-which starts its lifetime again. A *pause* is a record that lets nobody get a new place. Each caller says how many
-places it allows, each record stores that number, and the smallest one counts.
+stored as a *record* with a lifetime and a fencing *token*, a number that grows with each new place. An acquire for a
+name that has a place *renews* it, which starts its lifetime again. A *pause* is a record that lets nobody get a new
+place. Each caller says how many places it allows, each record stores that number, and the smallest one counts.
 
 Callers wait in the queue of an ordinary lock, the *queue lock*. Only the call that holds it, the *head*, adds a
 record, and the server checks that it still holds the lock. So between its count and its write, places can only
@@ -226,8 +226,8 @@ class PlaceAcquisition:
 
         Without the lock, only renew the name's place if it has one. Return the token, or the places and pauses.
         """
-        # Other callers read both from the queue: the owner, a unique text, says how many places this call allows
-        # (`places_requested_by`), and the label says for which name it waits (`queue_head_id`).
+        # Other callers read two texts of this call's entry in the queue: ``owner``, which is unique, says how many
+        # places this call allows (`places_requested_by`), and ``label`` says for which name it waits (`queue_head_id`).
         options = {"timeout": timeout, "owner": new_queue_owner(self._max_places), "label": self._holder}
         try:
             # `answer_by` is how long a slow server may take to reply if the timeout is 0.

@@ -340,7 +340,8 @@ class AsyncItemFinder:
         self._check_not_stopped(claimer)
         if deadline.is_over:
             raise Coordinator.of(self._layout.client).error_for()
-        # The result has the grant of the read lock, and is set when that is lost or the queue is closed.
+        # The result is a signal, whose `grant` stands for the held read lock. It is set when that lock is lost or the
+        # queue is closed.
         loss_signal = await self._claims.acquire_read_lock(
             self._request_deadline(deadline).within(self._request_timeout_s() / 2)
         )

@@ -63,7 +63,7 @@ class AsyncIdlePoolQueue:
         self.is_watching = False
         self._path = layout.path
         # The semaphore is below the work queue's child `consumers`. Directly below a deleted work queue, it would
-        # make that path look like another recipe's.
+        # make that path look as if it belonged to something other than a work queue.
         self._semaphore = AsyncZkSemaphore(
             f"{layout.path}/consumers/idle", permits=PERMITS, client=layout.client, label=name
         )

@@ -134,7 +134,7 @@ class ChildrenCache:
         """List the children, set the watch, and store the result unless a newer one is stored already."""
         began = clock.now()
         changes = self._changes
-        # `Coordinator.of` returns the coordinator that the ``client`` option stands for.
+        # A `Coordinator` has the session with ZooKeeper. `of` returns the one that the ``client`` option stands for.
         client = Coordinator.of(call_options.get("client"))
         try:
             reply = children_and_stat(self.path, self._watch_callback, **call_options)
