@@ -53,7 +53,8 @@ class StallTracker:
         Args:
             moment: the current time.
             deadline: the time up to which the lock was certain to be held.
-            term_s: how long the store keeps a lock without a heartbeat: the session timeout or the lease.
+            term_s: how long the store keeps a lock without a heartbeat: the session timeout on ZooKeeper, or the lock's
+                time to live (lease) on Redis and SQL.
             setting: the name under which the user can raise `term_s`.
         """
         # This maps the beginning of each stall to its end. It includes a stall in progress: after a pause, another

@@ -150,7 +150,7 @@ class BaseAcquire:
 
     @property
     def first_position(self) -> int | None:
-        """How many members were ahead when this acquire began to wait; None if that is unknown."""
+        """How many members were ahead when this acquire began to wait; None if unknown. `observer` reports it."""
         raise NotImplementedError
 
     def has_to_queue(self) -> bool:
@@ -170,7 +170,7 @@ class BaseAcquire:
         self.mailbox.put((event_itself, event, None, None))
 
     def next(self) -> Procedure[Event | None]:
-        """Wait for the next message in the mailbox, and return its event."""
+        """Wait for the next message in the mailbox, and return its event; None if it only wakes this acquire."""
         raise NotImplementedError
 
     def reenter_or_register(self) -> Procedure[Acquired | Stopped | None]:

@@ -46,7 +46,8 @@ class Driver(ABC):
 
     def wrong_store_warning(self, client: object) -> str:
         """
-        Return a warning if the client may point to the wrong store, else "". For commands that have found nothing.
+        Return a warning if the client may point to the wrong store; by default "". A command that has found no holder
+        prints it.
         """
         return ""
 

@@ -16,8 +16,9 @@ is not async. These acquires re-enter the lock:
 - an acquire by the consumer, or by a generator that the consumer starts. Such a generator shares the first
   generator's key from then on, since it may outlast the first.
 
-The consumer is a task, or one job of a thread. A pool's next job on the same thread is another caller: it has
-a copy of the context, as under anyio and `asyncio.to_thread`, or it is another work item of an executor.
+The consumer is a task, or one *job* of a thread: one function that was submitted to its pool. A pool's next job on the
+same thread is another caller: it has a copy of the context, as under anyio and `asyncio.to_thread`, or it is another
+work item of an executor.
 
 Some separate callers cannot be distinguished from the consumer, and re-enter too:
 

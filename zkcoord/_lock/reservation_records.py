@@ -5,10 +5,10 @@ A *reservation* is held by names instead of processes, and so outlives a process
 on it, and a *pause* keeps new places from being granted. Each is stored as a *record*, a small value at a
 path, which can have a lifetime.
 
-``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing tokens. The
-places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``. No record's name is used twice: a new znode
-starts at version 0 again, so a late delete of the old record could hit the new one. `zkcoord.quote`, which escapes a
-user's text for a path, never returns these names.
+``PATH/%line`` is an ordinary lock, the *queue lock*, which orders the callers and supplies the fencing *tokens*,
+numbers that grow with each new holder. The places are at ``PATH/%place-TOKEN``, and the pauses at ``PATH/%pause-ID``.
+No record's name is used twice: a new znode starts at version 0 again, so a late delete of the old record could hit the
+new one. `zkcoord.quote`, which escapes a user's text for a path, never returns these names.
 
 A call that must wait holds its *name lock*, ``PATH/%names/HASH``, so that only one call of each name waits
 for the queue lock. A name lock has no records, and no count depends on it.
@@ -87,7 +87,7 @@ def is_name_lock(path: str) -> bool:
 
 def has_holder_name(holder: str, data: bytes) -> bool:
     """
-    Whether the data of a holder or waiter of the queue lock has the name `holder` as its label.
+    Whether the data of a holder or waiter of the queue lock has the name `holder` as its label, the text for listings.
 
     This reads the data itself, since `Member.label` may be cut short.
     """

@@ -67,7 +67,8 @@ class WithBlock:
         carriers: the carriers on the stack when the block was entered, the innermost first. Not recorded for an
             ordinary ``with`` statement of a thread.
         within: the task or greenlet in which a thread has entered the block, if it has done so by hand or through a
-            wrapper or stack. It tells apart the blocks of one runner.
+            wrapper or stack. With a lock for threads, the runner is the thread even inside a task, so this tells apart
+            the blocks of that thread's tasks.
     """
 
     call_site: CallSite | None = None
@@ -119,7 +120,8 @@ def find_exiting_block[T](open_blocks: dict[T, WithBlock], runner: object, may_e
         open_blocks: the open blocks, oldest first, each under a key such as its grant. Other threads may change the
             dict meanwhile.
         runner: the thread or task that exits.
-        may_exit_any: if no rule applies, take the newest block, whoever has entered it.
+        may_exit_any: if no rule applies, take the newest block, whoever has entered it. Callers set this if all blocks
+            have one owner, as with ``owner=``, so that any runner may exit on its behalf.
     """
     candidates = list(dict(open_blocks).items())
     if len(candidates) > 1:
@@ -236,6 +238,14 @@ def _blocks_of_carriers_or_runner(
        entered through another of its methods: the runner's blocks.
     6. Only wrappers are shared, with one block: that block. But the runner's own blocks win if nothing else will exit
        them: they have no carrier, and no ``with`` statement in a generator or in a frame that is still on the stack.
+
+    In these examples, A, B and C are threads, and A exits:
+
+    - Case 3: ``step(x)`` is a generator that enters if `x` is true, and else exits. A calls ``lock.__enter__()``, and
+      B runs ``step(True)`` to its end. A's ``step(False)`` may get the same address, but must end A's block.
+    - Case 5: A calls ``wrapper.lock.__enter__()``, and B and C call ``wrapper.__enter__()``. A's ``wrapper.__exit__``
+      ends A's block.
+    - Case 6: without C, it does so too. But if A is inside ``with lock:`` instead, the call ends B's block.
     """
     runners_blocks = [block for block in blocks if block.entered_by == runner]
     carriers = _carriers(frame)
@@ -311,7 +321,9 @@ def _shared_carriers(exit_carriers: tuple[Carrier, ...], block_carriers: tuple[C
         elif isinstance(entering, tuple):
             exit_site, exit_instruction = exiting
             entry_site, entry_instruction = entering
-            # At the same instruction, it may be another call of a helper, with the same address.
+            # At the same instruction, it may be another call of a helper, with the same address. An earlier instruction
+            # counts, since a loop can jump back. Only an exit by hand must also pass the stricter test of
+            # `_blocks_of_generator`.
             if exit_site == entry_site and exit_instruction != entry_instruction:
                 shared[id(exiting)] = exit_site
     return list(shared.values())

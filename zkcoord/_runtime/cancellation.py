@@ -1,8 +1,9 @@
 """
 The rules by which zkcoord cancels user code that runs in an asyncio task.
 
-A *block* is the code to be ended: a lock's ``with`` block, the function of a leader or of a shard, or a job.
-Its *cleanup* is the ``finally``, ``except`` or ``__aexit__`` that runs after the cancellation. A block
+A *block* is the code to be ended: a lock's ``with`` block, or a user's function that zkcoord runs: a scheduled job, or
+the work of an elected leader or on a *shard*, which is one of the parts of some work that a *partitioner* divides among
+processes. Its *cleanup* is the ``finally``, ``except`` or ``__aexit__`` that runs after the cancellation. A block
 *swallows* a cancellation if it catches the `CancelledError` and continues.
 
 1. The block is cancelled once. If it is already cleaning up after another cancellation or after a `GrantLostError`, the
@@ -17,8 +18,8 @@ Rule 4 cannot see a child task that swallows its cancellation behind `asyncio.wa
 a task. Neither the loss of a nested lock nor another ``stop`` shortens the time of rule 2.
 
 Rule 1 applies immediately after a lock is lost or revoked, a shard moves to another process, or an election
-or partitioner is stopped. With ``timeout=None``, that ``stop`` never cancels again. A scheduler's ``stop``
-applies rule 1 only after its timeout.
+or partitioner is stopped. With ``timeout=None``, the ``stop`` of an election or partitioner never cancels again. A
+scheduler's ``stop`` applies rule 1 only after its timeout.
 """
 
 import asyncio
@@ -92,8 +93,9 @@ class CancellableBlock:
 
         Args:
             message: the message of the cancellation. It also names the cause in the warning of rule 3.
-            spared_until: the time of `clock.now` before which rule 3 does not apply, even if `CLEANUP_S` has passed. Of
-                several calls, the earliest time counts. None selects rule 4.
+            spared_until: the time of `clock.now` before which rule 3 does not apply, even if `CLEANUP_S` has passed. So
+                0.0 adds no time, and infinity spares the block until a later call gives a time. Of several calls, the
+                earliest time counts. None selects rule 4.
         """
         if not self._is_open:
             return
@@ -153,13 +155,15 @@ class CancellableBlock:
         return has_no_other_cancellation and is_cancelled
 
     def _on_cancel(self) -> None:
-        """Do nothing. A subclass can override this to act before each cancellation of the task."""
+        """
+        Run before each cancellation of the task. A lock's subclass records here that the program knows of the loss.
+        """
 
     def _is_own_loss(self, error: GrantLostError) -> bool:
         """
         Return whether the code that handles `error` counts as this block's cleanup: here, always.
 
-        A subclass can tell its own error from others. A block can also begin in the ``except`` of an earlier
+        A lock's subclass accepts only the loss of its own lock. A block can also begin in the ``except`` of an earlier
         `GrantLostError`, which is not its cleanup.
         """
         return True

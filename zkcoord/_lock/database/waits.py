@@ -80,7 +80,7 @@ def cause_of_timeout(paths: Sequence[str]) -> str:
     return "" if kept is None else _deadlock_message(kept)
 
 
-# --- for a row. The cursors are the driver's, since programs count the queries of Django or SQLAlchemy.
+# --- for a row. The cursors are the database driver's, since programs count the queries of Django or SQLAlchemy.
 
 
 class RowLockTimeout:

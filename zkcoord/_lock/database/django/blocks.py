@@ -90,11 +90,11 @@ def hookable_atomic_blocks() -> list[Any]:
 
 def atomic_blocks_around_work() -> list[Any]:
     """
-    Return the caller's connections that are inside a block whose rollback would undo a job or work item.
+    Return the caller's connections that are inside a block whose rollback would undo work that zkcoord runs.
 
-    These are pieces of the program's work that zkcoord records as done, and a rollback would not undo that record. In a
-    ``TestCase``, the blocks around an eager task of Celery do not count: in production, a worker would run that task
-    outside them.
+    zkcoord records such work, a scheduled job or an item of a work queue, as done, and a rollback would not undo that
+    record. In a ``TestCase``, the blocks around an eager task of Celery do not count: in production, a worker would run
+    that task outside them.
     """
     return [
         connection

@@ -142,8 +142,8 @@ class AtomicBlock(KeepingTransaction):
     def _count_write(self) -> None:
         """Count a write. Raise `ConfigError` instead if a lock that is newer than MySQL's snapshot is still held."""
         if self._stale_grants:
-            # A grant no longer matters once it is released, which empties `_hold_ref`. Nor does that of a job or a
-            # leader, whose lock no transaction may keep.
+            # A grant no longer matters once it is released, which empties `_hold_ref`. Nor does one whose lock no
+            # transaction may keep, such as that of an elected leader.
             self._stale_grants = [
                 grant for grant in self._stale_grants if grant._hold_ref and grant._may_be_kept
             ]
@@ -182,8 +182,8 @@ class AtomicBlock(KeepingTransaction):
         """
         Set the database's timeout for row locks, if the block keeps a lock that the program has released.
 
-        The program cannot see that such a lock is still held. The transaction that has the row may be waiting for it,
-        and the database cannot detect that deadlock, so the wait must not last forever. This is called before the
+        The program cannot see that such a lock is still held. The transaction that has the row may be waiting for that
+        lock, and the database cannot detect that deadlock, so the wait must not last forever. This is called before the
         statements, and sets the timeout only if it is not in force yet.
         """
         connection = self.connection

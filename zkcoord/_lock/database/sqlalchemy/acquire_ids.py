@@ -10,8 +10,9 @@ A *request* is a unit of the application's work, such as a task or one call in a
 recorded once for each request, not for each lock, so its cost does not grow with the number of locks.
 
 A transaction that has written under a lock may *keep* it: the lock is then freed at the transaction's end, not at its
-release. An *ordinary* lock is one that may be kept (`_may_be_kept`): not the lock of a job or a leader. A grant's
-`_hold` is its acquired lock. The grants of re-entries share it, and its `grant_count` counts them all.
+release. An *ordinary* lock is one that may be kept (`_may_be_kept`): not one under which zkcoord itself runs a
+scheduled job or an elected leader. A grant's `_hold` is its acquired lock. The grants of re-entries share it, and its
+`grant_count` counts them all.
 """
 
 import sys

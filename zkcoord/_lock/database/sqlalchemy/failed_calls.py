@@ -1,10 +1,11 @@
 """
 Decides what becomes of the changes that a failed call of a user's function has left in SQLAlchemy's transactions.
 
-A *call* is a run of the function of a job, a work item or a leader. The next call would commit the leftover changes
-with its own, and until then they block the rows for other hosts. zkcoord acts only where it swallows the error: in its
-own loops, and when it retries a job that the program has called directly. For each open transaction that the call has
-used, the first row that fits applies:
+A *call* is a run of a user's function by zkcoord: as a *job* (work that only one of several hosts does each time), for
+an item of a work queue, or as an elected leader. The next call would commit the leftover changes with its own, and
+until then they block the rows for other hosts. zkcoord acts only where it swallows the error: in its own loops, and
+when it retries a job that the program has called directly. For each open transaction that the call has used, the first
+row that fits applies:
 
 |   | the transaction                             | a direct call, with attempts left | zkcoord's own loops |
 |---|---------------------------------------------|-----------------------------------|---------------------|
@@ -67,11 +68,12 @@ class SessionChanges:
     """
     Tracks the transactions that a call uses, from each ``with`` until `close`. The attempts of a direct call share one.
 
-    A recipe runs each attempt in a ``with`` block. If the attempt fails, it asks `uncommitted_changes` inside that
-    block, and rolls back what that allows. If its work is done, it calls `mark_work_finished` instead.
+    The code that calls the function runs each attempt in a ``with`` block. If the attempt fails, that code asks
+    `uncommitted_changes` inside that block, and rolls back what that allows. If its work is done, it calls
+    `mark_work_finished` instead.
 
-    SQLAlchemy's hooks record what is used under an `AcquireId`. So this object takes the place of a lock's grant in
-    such an id, but it is no lock, and no transaction keeps it.
+    SQLAlchemy's hooks record what is used under an `AcquireId`. So this object takes the place of a *grant* (the result
+    of a lock's acquire) in such an id, but it is no lock, and no transaction keeps it.
     """
 
     # A transaction may keep an ordinary lock until its commit, but not a call. `AcquireId` reads this of a grant.

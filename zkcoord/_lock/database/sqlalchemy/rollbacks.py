@@ -1,10 +1,10 @@
 """
-Rolls back a session or connection of SQLAlchemy in which a failed job, work item or leader has left changes.
+Rolls back a session or connection of SQLAlchemy in which a failed run of a user's function has left changes.
 
 `failed_calls` chooses what to roll back. Errors are ignored, since an error ends the transaction, too.
 
-A blocking session is rolled back on the calling thread, to which its driver and its listeners may be tied. So it has
-only the time limits of its own statements.
+A blocking session is rolled back on the calling thread, to which its database driver and its listeners may be tied. So
+it has only the time limits of its own statements.
 """
 
 import sys

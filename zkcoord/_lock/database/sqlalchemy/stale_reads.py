@@ -9,8 +9,8 @@ If the snapshot is older than a lock, the transaction would undo the last holder
 3. Refuse a write under that lock after such a read. It is refused before it is sent, so that it blocks no row.
    Unflushed changes are refused at the release, since a framework may commit only after its response.
 
-An `AcquireId` identifies the locks that a statement runs under, and a *grant* is one acquired lock. The locks of jobs
-and leaders are not checked. SQLAlchemy is never imported here.
+An `AcquireId` identifies the locks that a statement runs under, and a *grant* is one acquired lock. Locks under which
+zkcoord itself runs the user's function, as for an elected leader, are not checked. SQLAlchemy is never imported here.
 """
 
 import sys
@@ -93,7 +93,7 @@ class StaleReadCheck:
         After a statement has failed on a dead connection: if `_query_snapshot` failed just before, raise that error
         instead.
 
-        The first error has the cause. For the statement, the driver says only "closed".
+        The first error has the cause. For the statement, the database driver says only "closed".
         """
         first_error, self._failure = self._failure, None
         if first_error is not None and getattr(error, "connection_invalidated", False):

@@ -58,8 +58,8 @@ class StatementTracker:
     Attributes:
         first_write_at: when the first write under a lock ended; infinite until then. On SQLite, such a write keeps all
             other clients out of the file, which matters if the lock expires later.
-        may_block_others: whether a query has locked rows, or an error has left the transaction unusable. A failed job's
-            transaction may then need a rollback although it has no writes.
+        may_block_others: whether a query has locked rows, or an error has left the transaction unusable. If a function
+            that zkcoord runs has failed, its transaction may then need a rollback although it has no writes.
         stale_read_check: refuses writes that rest on an old snapshot of MySQL; None if that is not checked.
     """
 
@@ -211,7 +211,7 @@ class StatementTracker:
 
     def _on_cursor(self, use: Callable[[Any], None]) -> None:
         """
-        Call `use` with a cursor of the driver. Ignore errors: the program's own statement reports a broken transaction.
+        Call `use` with a DB-API cursor. Ignore errors: the program's own statement reports a broken transaction.
         """
         if not (connection := self._connection).invalidated:
             with (

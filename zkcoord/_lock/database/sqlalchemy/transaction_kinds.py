@@ -101,8 +101,8 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
     """
     The transaction of a Core connection.
 
-    It is tracked from its first write under a lock. If a statement of a job, or of one of zkcoord's loops, begins the
-    transaction, it is tracked from that statement.
+    It is tracked from its first write under a lock. If a user's function that zkcoord runs, such as a scheduled job,
+    begins the transaction, it is tracked from its first statement.
     """
 
     owner_kind = "connection"
