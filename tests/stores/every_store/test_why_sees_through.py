@@ -120,7 +120,7 @@ def test_deadlock_of_named_owners_is_possible_and_never_certain(anywhere, path, 
     assert [
         f"may wait for {path}/b",
         f"may wait for {path}/a",
-        "is the same process as in step 1: a possible deadlock",
+        "is that of step 1: a possible deadlock",
     ] == [line.split("\t")[7] for line in why.splitlines()[1:]]
 
 
