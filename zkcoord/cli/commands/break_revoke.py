@@ -8,7 +8,7 @@ a holder *listens* if it has said that it reacts to one. `zkcoord top` also uses
 
 A *reservation* is held by stored names instead of processes. A holder's *note* is a text that it has published for
 operators. The *history* is a list on ZooKeeper of the locks that were broken, revoked or lost. `admin` is the command's
-access to the store.
+access to the store, and `coordinator` its connection to ZooKeeper.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -213,7 +213,7 @@ def _find_holders_or_exit(
     Prints the reason and exits the command if there is no such holder, or if this kind of lock cannot be broken or
     revoked.
     """
-    # For the path of a job, these are the members of the job's lock.
+    # For the path of a job (scheduled work that only one host does), these are the members of the job's lock.
     _, queue = admin.lock_at(path)
     holders = [member for member in queue if member.holds]
     matching_holders = [holder for holder in holders if token in (None, holder.token)]

@@ -55,11 +55,20 @@ class ZkReservationStore(ZkStore):
 
     @property
     def destination(self) -> object:
-        """The coordinator, which is the same for all stores whose requests use the same connection."""
+        """
+        zkcoord's object for the connection, which is the same for all stores that use this connection.
+
+        A rate limit, which keeps its records in such a store too, combines the calls with the same destination and
+        path.
+        """
         return Coordinator.of(self._client)
 
     def check_caller(self) -> None:
-        """Do nothing: on ZooKeeper, no database transaction of the caller can block a write."""
+        """
+        Do nothing: on ZooKeeper, no database transaction of the caller can block a write.
+
+        A rate limit calls this before it waits, so that a SQL store can raise in that case.
+        """
 
     def read_records(self, purpose: ReadPurpose, deadline: SharedDeadline) -> RecordsSnapshot:
         """
@@ -114,7 +123,10 @@ class ZkReservationStore(ZkStore):
         """
         Return None: ZooKeeper cannot add a first place in one request, without the queue lock.
 
-        A transaction can neither see that a directory is empty, nor write its own id as a token.
+        A transaction can neither see that a directory is empty, nor write its own id as the place's fencing token.
+
+        The sender of a unique Celery message tries this shortcut. After None, it reads the records, and acquires in the
+        ordinary way if a place may be free.
         """
 
     def add(self, grant: Grant, path: str, data: bytes, deadline: SharedDeadline) -> None:
@@ -150,10 +162,11 @@ class ZkReservationStore(ZkStore):
 
     def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
         """
-        Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
+        Return the name of the znode that holds the queue lock, if it wants a place for `holder`; else None.
 
-        A release that finds no place asks this, and then calls `remove_queue_head`. After that, the `add` of a
-        failed acquire of the same name, which may still be on its way, can no longer give it a place.
+        An acquire writes its holder's name into that znode, as the field ``label``. A release that finds no place asks
+        this, and then calls `remove_queue_head`. The `add` of a failed acquire for `holder` may still be on its way,
+        but can then no longer give `holder` a place.
         """
         head = next(iter(ordered_members(self.children(self._path, deadline))), None)
         (head_record,) = self.read([join(self._path, head)], deadline) if head else [None]

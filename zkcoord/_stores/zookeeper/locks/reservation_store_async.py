@@ -54,11 +54,20 @@ class AsyncZkReservationStore(AsyncZkStore):
 
     @property
     def destination(self) -> object:
-        """The coordinator, which is the same for all stores whose requests use the same connection."""
+        """
+        zkcoord's object for the connection, which is the same for all stores that use this connection.
+
+        A rate limit, which keeps its records in such a store too, combines the calls with the same destination and
+        path.
+        """
         return Coordinator.of(self._client)
 
     async def check_caller(self) -> None:
-        """Do nothing: on ZooKeeper, no database transaction of the caller can block a write."""
+        """
+        Do nothing: on ZooKeeper, no database transaction of the caller can block a write.
+
+        A rate limit calls this before it waits, so that a SQL store can raise in that case.
+        """
 
     async def read_records(self, purpose: ReadPurpose, deadline: SharedDeadline) -> RecordsSnapshot:
         """
@@ -115,7 +124,10 @@ class AsyncZkReservationStore(AsyncZkStore):
         """
         Return None: ZooKeeper cannot add a first place in one request, without the queue lock.
 
-        A transaction can neither see that a directory is empty, nor write its own id as a token.
+        A transaction can neither see that a directory is empty, nor write its own id as the place's fencing token.
+
+        The sender of a unique Celery message tries this shortcut. After None, it reads the records, and acquires in the
+        ordinary way if a place may be free.
         """
 
     async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
@@ -153,10 +165,11 @@ class AsyncZkReservationStore(AsyncZkStore):
 
     async def queue_head_id(self, holder: str, deadline: SharedDeadline) -> str | None:
         """
-        Return the name of the znode that holds the queue lock, if its label is the name `holder`; else None.
+        Return the name of the znode that holds the queue lock, if it wants a place for `holder`; else None.
 
-        A release that finds no place asks this, and then calls `remove_queue_head`. After that, the `add` of a
-        failed acquire of the same name, which may still be on its way, can no longer give it a place.
+        An acquire writes its holder's name into that znode, as the field ``label``. A release that finds no place asks
+        this, and then calls `remove_queue_head`. The `add` of a failed acquire for `holder` may still be on its way,
+        but can then no longer give `holder` a place.
         """
         head = next(iter(ordered_members(await self.children(self._path, deadline))), None)
         (head_record,) = await self.read([join(self._path, head)], deadline) if head else [None]

@@ -4,7 +4,8 @@
 
 The *limit* is the number of permits, and is stored in the data of the semaphore's znode. Each holder or waiter is a
 child of that znode. A lock's *spec* has its path and options. The spec's *rule* has the limit that the caller expects,
-and the *weight*: how many permits one acquire takes. Each session remembers the limits that it has seen.
+and the *weight*: how many permits one acquire takes. Each session remembers the limits that it has seen. An acquire
+returns a *grant*. An *owner* is the thread or name for which a lock is acquired.
 """
 
 import copy
@@ -260,5 +261,5 @@ class ZkSemaphore(QueueLock):
         return limit
 
     def _owner(self) -> Owner:
-        """Return the caller as an owner with a new key, so that no acquire re-enters an earlier one."""
+        """Give the base class the caller as an owner with a new key, so that no acquire re-enters an earlier one."""
         return with_new_key(super()._owner())

@@ -2,9 +2,10 @@
 Links the holder of a lock to the waits of its thread or task, where their owners differ. For finding deadlocks. No I/O.
 
 A *member* is the entry of one holder or waiter in a lock's queue, and its *owner* is the thread, task or name for which
-the lock is acquired. Jobs, leaders and shards hold their locks under a generated owner, and programs may name their
-own. The locks that their work waits for have another owner. But each member also records its *runner*: the process, and
-the thread or task, that has acquired it.
+the lock is acquired. *Jobs* (scheduled work that only one host does), elected leaders and *shards* (parts of divided
+work) hold their locks under a generated owner, and programs may name their own. The locks that their work waits for
+have another owner. But each member also records its *runner*: the process, and the thread or task, that has acquired
+it.
 
 A link by the runner is only possible, never certain: a thread may acquire a lock for a named owner, and leave the work
 and the release to another thread. A *lingering* holder, whose lock is only kept for reuse, has no links.

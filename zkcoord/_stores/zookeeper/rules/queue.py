@@ -223,7 +223,7 @@ def _ahead_of(me: str, queue: list[str]) -> list[str]:
     equal_start = bisect_left(queue, own_number, key=_sequence_of)
     equal_end = bisect_right(queue, own_number, key=_sequence_of)
     ahead = queue[:equal_start]
-    # Equal numbers mean that the server's counter has stopped. Waiting is safe then, a grant is not.
+    # Equal numbers mean that the server's counter has stopped. Waiting is safe then, taking the lock is not.
     ahead += [name for name in queue[equal_start:equal_end] if name != me]
     return ahead
 

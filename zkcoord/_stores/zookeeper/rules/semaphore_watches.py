@@ -2,8 +2,8 @@
 Decides which znodes a waiter of a semaphore watches, and so what wakes it.
 
 Each holder or waiter has a *member*: a child of the semaphore's directory, with a sequence number and a
-*weight*, the number of permits that it takes. The *limit* is the number of all permits. Only a list of the
-children leads to a grant, so no choice here can exceed the limit.
+*weight*, the number of permits that it takes. The *limit* is the number of all permits. A member is *granted*, and so
+gets its permits, only by a list of the children, so no choice here can exceed the limit.
 
 To miss no release, a waiter has to watch about as many members as there are permits, and each release wakes
 many waiters. So if a waiter would have to watch more than two members, the waiters form a chain instead:

@@ -1,9 +1,10 @@
 """
 Locks with ``linger=``: the owner keeps the lock between uses until another client wants it.
 
-Each acquire returns a *grant*. All grants of one owner share a *hold*, which has the lock's znode on the
-server, the *member*. The lock is released with the hold's last grant. A *use* is the time in which the program has a
-grant. The *service thread* is the background thread of the session, which runs timers and finishes releases.
+Each acquire returns a *grant*. Its *owner* is the thread, task or name for which the lock is acquired. All grants of
+one owner share a *hold*, which has the lock's znode on the server, the *member*. The lock is released with the hold's
+last grant. A *use* is the time in which the program has a grant. The *service thread* is the background thread of the
+session, which runs timers and finishes releases.
 
 To the rest of the code, `Lingerer` is one more grant of the same owner. While it exists, releasing the other
 grants does not release the lock, and the next acquire re-enters it. When the `Lingerer` ends, the lock is

@@ -150,8 +150,8 @@ def caller_has_retained_hold(directory: str) -> bool:
     """
     Return whether the caller is the critical section or an ``on_lost`` callback of a hold retained in this directory.
 
-    A recipe that skips locks with members asks this first. The caller can get such a lock, since its acquire ends the
-    retention.
+    The search for a free worker id, which skips locks with members, asks this first. The caller can get such a lock,
+    since its acquire ends the retention.
     """
     return any(
         hold_of_running_callback.get() is hold

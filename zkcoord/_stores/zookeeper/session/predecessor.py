@@ -113,8 +113,8 @@ class PredecessorWatcher:
 
         body = protocol.pack_read(path, is_watched=True)
         on_reply = partial(self._on_watch_reply, queue_index, name)
-        # The own members come first: if the predecessor is gone already, the reply about it may lead to the grant. A
-        # request is an operation, its body, the reply's callback, and a watch as (path, callback) or None.
+        # The own members come first: if the predecessor is gone already, the reply about it may give this acquire the
+        # lock. A request is an operation, its body, the reply's callback, and a watch as (path, callback) or None.
         return [
             *self.watch_own_members(),
             (protocol.GET_DATA, body, on_reply, (path, callbacks.setdefault(path, on_event))),
@@ -251,7 +251,7 @@ class PredecessorWatcher:
         """Whether this thread waits for tasks on its own event loop, which is a deadlock."""
         spec = self._queue_requests.spec
         holds = self._queue_requests.session.state.holds
-        # Only an acquire that blocks a thread has a plain `SimpleQueue` as its mailbox.
+        # Only an acquire that blocks a thread receives its replies in a plain `SimpleQueue`.
         if self._queue_requests.mailbox.__class__ is not SimpleQueue:
             return False
         if not spec.rule.weight:

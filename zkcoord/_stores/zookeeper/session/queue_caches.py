@@ -53,7 +53,11 @@ _MAX_UNCACHED_LISTS = 32
 
 
 class CacheUser(Protocol):
-    """The part of an acquire's `queue_requests.QueueRequests` that this file needs. It stands for the waiter."""
+    """
+    The part of an acquire's `queue_requests.QueueRequests` that this file needs. It stands for the waiter.
+
+    `_CachedQueue._end_round` sends `on_cached_list` to the waiter, which calls it to get the list as an event.
+    """
 
     spec: Spec
     directories: list[str]

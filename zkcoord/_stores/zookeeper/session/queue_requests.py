@@ -417,7 +417,8 @@ class QueueRequests:
         """
         Send the requests of one of the generators below, each after the reply to the one before.
 
-        The replies come through the acquire's mailbox. The event that the generator returns is posted there, too.
+        The replies come through `mailbox`, the acquire's queue of messages. The event that the generator returns is
+        posted there, too.
         """
 
         def advance(*reply: Any) -> None:
@@ -631,7 +632,7 @@ class _Listing:
             )
         self._children = protocol.unpack_children(data, offset)
         if not self.rule.weight:
-            # A *job* is a recipe that runs a function once for all processes. Its lock is the child of this name.
+            # A *job* runs a function once for all processes. Its lock is the child of this name.
             if JOB_LOCK_NAME not in self._children:
                 return m.ChildrenListed(self._prefix, self._queue_index, self._children)
             session.send_requests(

@@ -10,7 +10,7 @@ is kept, and afterwards says why the work has ended.
 A znode is *ours* if this object has created it. It is recognized by its czxid, the id of the transaction that created
 it, or else by the data of a create that was sent. A *successor* is another client that takes the path over.
 
-A `Coordinator` wraps one kazoo client, which is *borrowed* if the program has made it. A *recipe* is a tool that is
+A *coordinator* wraps one kazoo client, which is *borrowed* if the program has made it. A *recipe* is a tool that is
 built on znodes, such as a group. Its *record* is the JSON data that marks a znode as that recipe's.
 
 A service or group member that leaves just as its old session expires can delete a successor's znode. A zkcoord
@@ -50,7 +50,7 @@ log = logging.getLogger("zkcoord.znodes")
 #: How long another client has to replace a znode that it has deleted, in seconds. Curator does that in two requests.
 SUCCESSOR_S = 1.0
 
-#: How long the owner of a borrowed client has to start it again, in seconds. `KazooClient.restart` stops it first.
+#: How long the program has to start a borrowed client again, in seconds. `KazooClient.restart` stops it first.
 RESTART_S = 10.0
 
 #: Seconds between two warnings about one znode. A tool may repeat its edit as often as that is undone.
@@ -113,7 +113,7 @@ class PersistentZnode(PersistentEntry):
         return is_up and bool(self._czxid) and not self._sent and self._session in (0, current)
 
     def _choose_client(self) -> None:
-        """Pin the coordinator that ``client=`` stands for now. Called for each request with new data."""
+        """Pin the coordinator that ``client=`` stands for now. The base class calls this for each request with data."""
         self._coordinator = self._client
         with suppress(ZkCoordError):  # `_maintain` will report it
             self._coordinator = Coordinator.of(self._client)
