@@ -24,7 +24,7 @@ class GroupWatch(ConfigWatch):
     The watch that ``Group.follow`` returns on Redis and SQL.
 
     `Config.value` has the members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the *token* of the newest
-    change: a number that is larger for later changes.
+    change of a present member: a number that is larger for later changes.
     """
 
     def __init__(self, store: GroupStore, on_change: Callable[[Config], object] | None) -> None:

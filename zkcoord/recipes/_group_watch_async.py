@@ -20,7 +20,7 @@ class AsyncGroupWatch(AsyncConfigWatch):
     The watch that ``AsyncGroup.follow`` returns on Redis and SQL.
 
     `Config.value` has the members' data by quoted id, as on ZooKeeper. `Config.mzxid` is the *token* of the newest
-    change: a number that is larger for later changes.
+    change of a present member: a number that is larger for later changes.
     """
 
     def __init__(self, store: AsyncGroupStore, on_change: Callable[[Config], object] | None) -> None:

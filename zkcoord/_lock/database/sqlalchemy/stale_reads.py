@@ -9,8 +9,8 @@ If the snapshot is older than a lock, the transaction would undo the last holder
 3. Refuse a write under that lock after such a read. It is refused before it is sent, so that it blocks no row.
    Unflushed changes are refused at the release, since a framework may commit only after its response.
 
-An `AcquireId` identifies the locks that a statement runs under, and a *grant* is one acquired lock. Locks under which
-zkcoord itself runs the user's function, as for an elected leader, are not checked. SQLAlchemy is never imported here.
+An `AcquireId` identifies the locks that a statement runs under, and a *grant* is one acquired lock. Locks that no
+transaction may keep, such as that of an elected leader, are not checked. SQLAlchemy is never imported here.
 """
 
 import sys

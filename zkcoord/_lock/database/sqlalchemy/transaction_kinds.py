@@ -101,7 +101,7 @@ class ConnectionKeepingTransaction(SqlAlchemyTransaction):
     """
     The transaction of a Core connection.
 
-    It is tracked from its first write under a lock. If a user's function that zkcoord runs, such as a scheduled job,
+    It is tracked from its first write under a lock. If the function of a scheduled job, work item or elected leader
     begins the transaction, it is tracked from its first statement.
     """
 
