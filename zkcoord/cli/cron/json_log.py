@@ -14,8 +14,8 @@ from zkcoord.cli.common.masking import masked
 from zkcoord.cli.cron.output import write_lines
 from zkcoord.errors import ConfigError
 
-#: The first keys of each object, and their defaults. "job" is the path that names a line of the crontab, and "slot"
-#: names one of that line's runs.
+#: The first keys of each object, and their defaults. "job" is the path that names one or more lines of the crontab,
+#: and "slot" names one of their runs.
 _LEADING_FIELDS = {"time": None, "level": "warning", "event": "cron.message", "job": None, "slot": None}
 
 
