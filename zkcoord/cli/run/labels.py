@@ -13,7 +13,7 @@ from itertools import dropwhile
 
 #: For each starter: the letters of its options that take a value, and the number of its arguments before the command.
 _STARTERS = {
-    "env": ("uC", 0),
+    "env": ("auC", 0),
     "ionice": ("cnpPu", 0),
     "nice": ("n", 0),
     "nohup": ("", 0),
@@ -22,6 +22,12 @@ _STARTERS = {
     "time": ("fo", 0),
     "timeout": ("ks", 1),
 }
+
+#: The long options of all starters that take a value.
+_LONG_OPTIONS_WITH_VALUE = (
+    "--adjustment --argv0 --chdir --chroot --class --classdata --close-from --command-timeout --format --group --host"
+    " --kill-after --other-user --output --pgid --pid --prompt --role --signal --type --uid --unset --user"
+).split()
 
 _INTERPRETER = re.compile(r"(python|pypy|perl|ruby|node|php|bash|dash|ksh|zsh|sh)[\d.]*\Z")
 
@@ -171,12 +177,24 @@ def _script(program: str, words: list[str]) -> str:
 
 
 def _after_options(words: list[str], letters_with_value: str) -> list[str]:
-    """Return the words after the leading options. The options in `letters_with_value` take the next word as well."""
+    """Return the words after a starter's options and their values."""
     while words and words[0].startswith("-"):
         option = words[0]
         words = words[1:]
         if option == "--":
             break
-        if len(option) == 2 and option[1] in letters_with_value:
+        if _takes_next_word(option, letters_with_value):
             words = words[1:]
     return words
+
+
+def _takes_next_word(option: str, letters_with_value: str) -> bool:
+    """Return whether the value of a starter's option is the next word, as in ``-u app``, and not in ``-uapp``."""
+    if option.startswith("--"):
+        # A long option may be abbreviated.
+        return any(name.startswith(option) for name in _LONG_OPTIONS_WITH_VALUE)
+    # One word can have several options, as in ``-Eu``. The first that has a value takes the rest of the word.
+    for index, letter in enumerate(option):
+        if letter in letters_with_value:
+            return index == len(option) - 1
+    return False
