@@ -1,7 +1,7 @@
 """
 Distinguishes a Redis or SQL server that refuses this client from one that is down, and makes the errors for both.
 
-Only a server that is down, an *outage*, is worth waiting for. A *refusal* means that a setting or a
+An acquire waits only for a server that is down, an *outage*. A *refusal* means that a setting or a
 permission is wrong, and becomes a `ConfigError`. Each store classifies its client library's errors as an `ErrorKind`.
 What follows from a kind is the same on all stores.
 

@@ -15,7 +15,8 @@ that was written last has counted all others, and no window exceeds its count.
 
 **Fairness.** The calls of a process start in order. A process whose next call must wait writes a *claim* for that
 call's weight. Every process leaves room for the claims that are older than its own, and a process that books a start
-goes to the back. In one turn, it books at most an equal share of a window, or one call. No count depends on the claims.
+goes to the back. In one turn, it books at most an equal share of a window, or one call; only calls that cannot wait for
+another turn may exceed that. No count depends on the claims.
 """
 
 from bisect import bisect_left
