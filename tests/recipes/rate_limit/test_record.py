@@ -7,7 +7,7 @@ import pytest
 from zkcoord import QueueConflictError
 from zkcoord._lock.records import StoredRecord
 from zkcoord._lock.reservation_records import RecordsSnapshot
-from zkcoord.recipes._rate_limit.usage import is_rate_limit, usage_of
+from zkcoord.recipes._rate_limit.usage import usage_of
 
 WRITTEN_MS = 1_800_000_000_000
 
@@ -84,7 +84,6 @@ def test_values_that_no_writer_stores_are_refused(fields):
 
 @pytest.mark.parametrize("data", [b"", b"\xff", b"[]", json.dumps(RECORD | {"holder": 5}).encode()], ids=len)
 def test_a_record_whose_outer_fields_are_wrong_is_refused(data):
-    assert is_rate_limit(survey_of(data))
     with pytest.raises(QueueConflictError, match=REMEDY):
         usage_of(survey_of(data))
 

@@ -11,10 +11,9 @@ lifetime, the name of its *holder*, and the number of places that this holder al
 
 from typing import NamedTuple
 
-from zkcoord import QueueConflictError
-from zkcoord._lock.reservation_records import RecordsSnapshot, is_expired
-from zkcoord.recipes._rate_limit.record import MAIN, Snapshot, WindowRule, is_rate_record
-from zkcoord.recipes._reservation.places import PlaceRecord, place_of, process_of_start_holder
+from zkcoord._lock.reservation_records import RecordsSnapshot
+from zkcoord.recipes._rate_limit.record import MAIN, Snapshot, WindowRule
+from zkcoord.recipes._reservation.places import PlaceRecord
 
 
 class WindowUsage(NamedTuple):
@@ -36,24 +35,6 @@ class Usage(NamedTuple):
     windows: tuple[WindowUsage, ...]
     pause: PlaceRecord | None
     waiting_processes: int
-
-
-def is_rate_limit(records_snapshot: RecordsSnapshot) -> bool:
-    """Return whether one path's records include an unexpired rate record, or an unexpired start of release 2.3.0."""
-    for path, stored in records_snapshot.records.items():
-        if is_expired(stored, records_snapshot.now_ms):
-            continue
-        if is_rate_record(path):
-            return True
-        try:
-            holder = place_of(path, stored, records_snapshot.now_ms).holder
-        # This release cannot read the record as a place.
-        except QueueConflictError:
-            continue
-        # This is None unless the holder has the form that release 2.3.0 gave to a start: ``HOST:PID start-…``.
-        if process_of_start_holder(holder):
-            return True
-    return False
 
 
 def usage_of(records_snapshot: RecordsSnapshot) -> Usage:
