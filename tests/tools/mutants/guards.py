@@ -9,6 +9,7 @@ from tests.tools.mutants.faults import Mutant
 
 _QUEUE = "zkcoord/_stores/zookeeper/rules/queue.py"
 _LEASE = "zkcoord/_stores/leases/lease.py"
+_CONNECTIONS = "zkcoord/_stores/leases/connections.py"
 _FINDER = "zkcoord/recipes/_work_queue/finder_async.py"
 _ROSTER = "zkcoord/_stores/leases/shared/participants.py"
 
@@ -147,11 +148,9 @@ OWN_LIMITS = Mutant(
             "if len(running) >= MAX_ACTIVE + min(self._available, MAX_EXTRA_ACTIVE):",
             "if False:",
         ),
-        (
-            "zkcoord/_stores/leases/connections.py",
-            "self.count() < MAX_CONNECTIONS + bool(self.abandoned)",
-            "True",
-        ),
+        (_CONNECTIONS, "self.count() < MAX_CONNECTIONS + bool(self.abandoned)", "True"),
+        (_CONNECTIONS, "return len(self.checkouts) < SEATS or", "return True or"),
+        (_CONNECTIONS, "if checkout.needs_seat and len(", "if False and len("),
         (
             "zkcoord/_stores/leases/pool.py",
             "WorkerGroup.CALLERS: MAX_CALLER_THREADS,",
