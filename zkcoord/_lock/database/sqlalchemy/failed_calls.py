@@ -142,6 +142,10 @@ class SessionChanges:
         """
         if self._acquire_id is None or connection not in creators:
             return False
+        # If the call has imported the ORM, a session may have made the connection unseen. A rollback of the connection
+        # alone would break that session.
+        if self in _calls_before_orm and has_orm():
+            return False
         # `creators` has the request that has made a session or connection, and the id under which it did so.
         creator, created_under = creators[connection]
         return creator == self._acquire_id.request_context.request and _is_under(
