@@ -28,7 +28,7 @@ def instead_of_start(election, monkeypatch):
         monkeypatch.setattr(
             threading.Thread,
             "start",
-            lambda one: function() if one._target == election._report_if_overdue else start(one),
+            lambda one: function() if one._target == election._watch else start(one),
         )
 
     return replace
