@@ -33,7 +33,7 @@ class RateLimitMember(Member):
         error: why a record cannot be read, with the remedy.
     """
 
-    windows: tuple[WindowUsage, ...] = ()
+    windows: "tuple[WindowUsage, ...]" = ()
     pause: Member | None = None
     waiting_processes: int = 0
     error: str | None = None
