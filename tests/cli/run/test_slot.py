@@ -179,7 +179,7 @@ def test_host_of_the_last_attempt_has_died(cron, zk, path):
 
 def at_minute(minute, look_s=60):
     """Return the program with a local time in that minute."""
-    *python, source = cli.patched(run__slots___LOOK_S=look_s)
+    *python, source = cli.patched(run__slots___QUEUE_POLL_S=look_s)
     moment = f"datetime.datetime(2027, 1, 8, 0, {minute}, tzinfo=datetime.UTC)"
     return [
         *python,

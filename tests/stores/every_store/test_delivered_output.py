@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", re
 
 on_sqlite = pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
 
-SMALL_SPOOL = cli.patched(run__output__MOST_HELD_BYTES=100)
+SMALL_SPOOL = cli.patched(run__output__MAX_HELD_BYTES=100)
 
 #: As in a pod with a read-only root file system.
 READ_ONLY = [

@@ -29,7 +29,9 @@ def patched(**values: float) -> list[str]:
     for name, value in values.items():
         folder, file, constant = name.split("__", 2)
         module = f"{folder}.{file}"
-        lines += [f"import zkcoord.cli.{module}", f"zkcoord.cli.{module}.{constant} = {value}"]
+        lines.append(f"import zkcoord.cli.{module}")
+        lines.append(f"assert hasattr(zkcoord.cli.{module}, {constant!r})")
+        lines.append(f"zkcoord.cli.{module}.{constant} = {value}")
     return [sys.executable, "-c", "\n".join([*lines, "sys.exit(zkcoord.cli.main())"])]
 
 
