@@ -65,7 +65,7 @@ def vendor(request):
     return httpx.Response(200, json={"text": "hello"})
 
 with httpx.Client(base_url="http://vendor.invalid", transport=httpx.MockTransport(vendor)) as client:
-    assert {"text": "hello"} == complete(client, "greet me", max_tokens=900_000)
+    assert {"text": "hello"} == complete(client, "greet me", max_tokens=900_000).json()
 first, second = arrivals
 assert second - first > 0.99
 assert not llm.try_acquire(weight={"tokens": 900_000})
