@@ -25,7 +25,7 @@ def begin_connect(rest):
     global before_connect
     began = threading.Event()
     before_connect = lambda: began.is_set() or (began.set(), rest())
-    lock._renewer().pool.start(id, float("inf"), id)
+    lock._renewer().pool.start_operation(id, float("inf"), id)
     began.wait()
 
 before_connect = last = lambda: None
@@ -79,7 +79,7 @@ zkcoord._runtime.connects._PAUSE_S = 600
 lock.acquire().release()
 zkcoord.close_connections()
 before_connect = lambda: print("connect")
-last = lambda: (lock._renewer().pool.start(id, float("inf"), id), time.sleep(0.2), print("exit"))
+last = lambda: (lock._renewer().pool.start_operation(id, float("inf"), id), time.sleep(0.2), print("exit"))
 """
     assert ["exit"] == output_of(source)
 
