@@ -53,4 +53,4 @@ def test_batch_keeps_its_lock_and_lets_another_loop_work(run, client, path):
     others = []
     in_thread(lambda: run(job())).result(PATIENCE_S)  # with TLS, a loop in the main thread never reads
 
-    assert (SESSION_S, 1) == (client.session_timeout, client.session().connections)
+    assert (SESSION_S, 1) == (client.session_timeout, client.session().connection_count)
