@@ -92,7 +92,7 @@ def test_no_part_of_a_lock_keeps_other_threads_out_while_a_handler_waits(
             pass
     finally:
         sys.setprofile(None)
-    assert {"others", "of" if is_borrowed else "__exit__"} <= {name for _, name, _ in seen}
+    assert {"peer_markers", "of" if is_borrowed else "__exit__"} <= {name for _, name, _ in seen}
 
 
 def test_heartbeats_go_on_while_a_handler_interrupts_the_wait_for_a_reply(door, monkeypatch, transport):

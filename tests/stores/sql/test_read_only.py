@@ -281,7 +281,7 @@ def test_each_driver_keeps_its_connections(server_of, monkeypatch, driver):
     server = server_of(kind)
     url = url_of(server, driver, "postgres" if kind is Postgres else new_user(server))
     SqlLock("/table", client=url).acquire(timeout=PATIENCE_S).release()
-    logins, steps = calls_of("connect"), calls_of("begin")
+    logins, steps = calls_of("connect"), calls_of("begin_operation")
     set_read_only(server, "on")
     try:
         running = in_thread(asyncio.run, tasks())
