@@ -8,6 +8,9 @@ import pytest
 from tests.support.servers.databases import LaggingStandby, NoServerError, Pgpool, Postgres
 from tests.support.servers.zookeeper import is_real_required
 from tests.support.waiting import PATIENCE_S, in_thread
+from zkcoord import SqlLock
+from zkcoord._stores.leases.backend import WritingHold
+from zkcoord._stores.sql.records import SqlRecords
 from zkcoord.recipes import RunOnce, SlotName, once
 
 pytestmark = pytest.mark.system
@@ -47,6 +50,27 @@ def test_each_job_runs_once(servers, use, path):
         assert [("/first/lock",)] == connection.execute(
             "SELECT DISTINCT lock_path FROM zkcoord_records"
         ).fetchall()
+
+
+def test_a_record_that_the_standby_lacks_is_not_reported_as_removed(servers, path):
+    records = SqlRecords()
+    with servers[1].connect(autocommit=True) as connection:
+        assert records.put(connection, path, f"{path}/a", expected_version=0, version=1, data=b"{}")
+
+        assert not records.remove(connection, path, f"{path}/a", expected_version=2)
+
+
+def test_a_repeated_write_finds_its_first_attempt_after_the_lock_has_passed_on(servers, path):
+    pool = servers[1]
+    lock = SqlLock(path, client=URL.format("postgres", pool.port))
+    values = {f"{path}/a": b"{}"}
+    with pool.connect(autocommit=True) as connection:
+        with lock as grant:
+            writer = WritingHold(owner="", token=grant.token, version=1)
+            assert SqlRecords().write(connection, path, writer, values, old=())
+
+        with lock:
+            assert SqlRecords().write(connection, path, writer, values, old=())
 
 
 def test_listing_needs_only_select(servers, zkcoord):
