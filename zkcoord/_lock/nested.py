@@ -66,7 +66,7 @@ def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) -> bool:
     # acquire needs, and it has a `limit` only if the caller has named the number of permits.
     permits = spec.rule.limit or 0
     if spec.rule.weight and not permits and members:  # a semaphore that uses the limit stored on the server
-        held_permits = sum(member.weight for member in members if member.holds)
-        # `available` returns the number of free permits. Waiters take none of them.
-        permits = lock.available(timeout=timeout) + held_permits
+        permits = lock._read_stored_limit(timeout)
+        if not permits:  # the acquire itself restores a lost limit, or raises
+            return False
     return would_wait_for_run(members, spec.rule, permits)

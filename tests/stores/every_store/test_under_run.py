@@ -267,6 +267,31 @@ def test_a_waiter_does_not_add_to_the_stored_limit_of_a_semaphore(kind, hosts_of
     assert "HeldByRunError" in err
 
 
+BESIDE_ANOTHER_HOLDER = """
+import os, sys, zkcoord
+
+sys.stdin.read()
+semaphore = zkcoord.Semaphore(os.environ["ZKCOORD_LOCK_PATH"], permits=None)
+semaphore.acquire(permits=2, timeout=5)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["zookeeper", "sqlite"])
+def test_holders_above_a_lowered_limit_do_not_add_to_it(kind, hosts_of, use, path):
+    hosts = use(hosts_of(kind))
+    semaphore = Semaphore(path, permits=None)
+    semaphore.resize(3)
+    command = "run", "--permits", "1/3", path, "--", sys.executable, "-c", BESIDE_ANOTHER_HOLDER
+    with cli.start(hosts, *command, stdin=subprocess.PIPE) as process:
+        wait_until(semaphore.queue)
+        grant = semaphore.acquire(permits=2)
+        semaphore.resize(2)
+        _, _, err = cli.finish(process)
+        grant.release()
+    assert "HeldByRunError" in err
+
+
 WAITERS = {
     "threads": "import sys, zkcoord\nwith zkcoord.ZkLock(sys.argv[1], timeout=60): pass",
     "asyncio": "import asyncio, sys, zkcoord\nasync def main():\n"

@@ -205,6 +205,11 @@ class ZkSemaphore(QueueLock):
             remaining_s = max(_MIN_RETRY_TIMEOUT_S, began + timeout_s - clock.now())
         return super()._acquire(remaining_s, new_grants)
 
+    def _read_stored_limit(self, timeout_s: float) -> int | None:
+        """Return the limit that the server has now, or None if it has none."""
+        znode = znodes.get(self.path, client=self._coordinator(), timeout=timeout_s)
+        return self._decode_valid_limit(znode.data if znode else b"")
+
     def _restore_limit(self, deadline: Deadline) -> int | None:
         """Store and return the limit that this client last saw, since the server has lost it. None if it saw none."""
         limit = (session_of(self._coordinator())).limits.get(self.path)
