@@ -362,6 +362,8 @@ def _newly_granted(
     """
     if limit is None and all(member.demand == "r" for member in (*gone, *members)):
         return  # readers never wait for each other
+    if limit and gone and sum(rule_of(member.demand).weight for member in (*gone, *members)) <= limit:
+        return  # there were permits for all, so nobody has waited
     # This puts `gone` at the front. So members that were ahead of them may seem newly granted, and belong in `skipped`.
     granted_before = (
         {member.owner for member in granted_participants([*gone, *members], limit)} if gone else ()
