@@ -73,6 +73,24 @@ def test_a_repeated_write_finds_its_first_attempt_after_the_lock_has_passed_on(s
             assert SqlRecords().write(connection, path, writer, values, old=())
 
 
+def test_the_owner_of_a_lock_is_read_from_the_primary(servers, path):
+    pool = servers[1]
+    with pool.connect(autocommit=True) as connection, SqlLock(path, client=URL.format("postgres", pool.port)):
+        owner, _ = SqlRecords().current_writer(connection, path)
+
+    assert owner
+
+
+def test_a_repeated_break_finds_its_first_attempt_after_the_lease(servers, path):
+    pool = servers[1]
+    with SqlLock(path, client=URL.format("postgres", pool.port)) as grant:
+        token = grant.token
+    with pool.connect(autocommit=True) as connection:
+        connection.execute("UPDATE zkcoord_locks SET owner = 'broken', until = 1 WHERE name = %s", [path])
+
+        assert SqlRecords().break_hold(connection, path, token, "broken")
+
+
 def test_listing_needs_only_select(servers, zkcoord):
     primary = servers[0]
     with primary.connect(autocommit=True) as connection:
