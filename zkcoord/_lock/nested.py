@@ -66,7 +66,9 @@ def _would_wait(lock: Any, spec: Spec, acquire_timeout_s: float | None) -> bool:
     # acquire needs, and it has a `limit` only if the caller has named the number of permits.
     permits = spec.rule.limit or 0
     if spec.rule.weight and not permits and members:  # a semaphore that uses the limit stored on the server
-        permits = lock._read_stored_limit(timeout)
+        permits, first_certain_token = lock._read_stored_limit(timeout)
         if not permits:  # the acquire itself restores a lost limit, or raises
             return False
+        # An older member that is listed as a waiter may be a holder, which leaves without waiting for anybody.
+        members = [member for member in members if member.holds or member.token >= first_certain_token]
     return would_wait_for_run(members, spec.rule, permits)

@@ -272,24 +272,27 @@ import os, sys, zkcoord
 
 sys.stdin.read()
 semaphore = zkcoord.Semaphore(os.environ["ZKCOORD_LOCK_PATH"], permits=None)
-semaphore.acquire(permits=2, timeout=5)
+semaphore.acquire(permits=int(sys.argv[1]), timeout=0.5)
 """
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("kind", ["zookeeper", "sqlite"])
-def test_holders_above_a_lowered_limit_do_not_add_to_it(kind, hosts_of, use, path):
+@pytest.mark.parametrize(("wanted", "error"), [("2", "HeldByRunError"), ("1", "AcquireTimeoutError")])
+def test_a_holder_above_a_lowered_limit_neither_adds_to_it_nor_waits(
+    kind, wanted, error, hosts_of, use, path
+):
     hosts = use(hosts_of(kind))
     semaphore = Semaphore(path, permits=None)
     semaphore.resize(3)
-    command = "run", "--permits", "1/3", path, "--", sys.executable, "-c", BESIDE_ANOTHER_HOLDER
+    command = "run", "--permits", "1/3", path, "--", sys.executable, "-c", BESIDE_ANOTHER_HOLDER, wanted
     with cli.start(hosts, *command, stdin=subprocess.PIPE) as process:
         wait_until(semaphore.queue)
         grant = semaphore.acquire(permits=2)
         semaphore.resize(2)
         _, _, err = cli.finish(process)
         grant.release()
-    assert "HeldByRunError" in err
+    assert error in err
 
 
 WAITERS = {
