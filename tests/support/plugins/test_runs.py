@@ -108,6 +108,8 @@ def test_later(broken, _): pass
 def run_suite(pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    # A long run sets this variable, which lets every test start programs.
+    monkeypatch.delenv("ZKCOORD_FULL_DONE", raising=False)
 
     def run(text, *arguments):
         pytester.makepyfile(test_it=text)
