@@ -9,6 +9,7 @@ import pytest
 from tests.stores.every_store.conftest import KINDS
 from tests.support.faults.distant import Distant
 from tests.tools.bench.listings import COMMANDS, filled
+from zkcoord._stores.leases import diagnosis
 from zkcoord._stores.redis import listing
 from zkcoord._stores.zookeeper.kazoo import private as kazoo_private
 from zkcoord.cli.common import exit_codes, lease_admin
@@ -92,6 +93,8 @@ def test_running_out_of_time_does_not_blame_the_server(anywhere, path, zkcoord, 
     for kind in (ZkAdmin, lease_admin.LeaseAdmin):
         for name in ("locks", "refresh", "job_paths"):
             monkeypatch.setattr(kind, name, too_late(getattr(kind, name)))
+    # A pool that outlives an earlier test may remember that one of its statements was blocked, and would report that.
+    monkeypatch.setattr(diagnosis, "_BLOCKED_REASON_TTL_S", 0)
 
     code, _, err = zkcoord(command, path, "--timeout", "1")
 
