@@ -232,13 +232,13 @@ def test_program_of_the_docs_passes_its_tests(pytester: pytest.Pytester) -> None
     """And what it had before the test is back afterwards, its environment and the options it was configured with."""
     blocks = list(read_blocks(ROOT / "docs" / "howto" / "test-your-program.md"))
     codes = [block.code for block in blocks if block.language == "python"]
-    names = "shop test_shop export test_export test_report test_leader test_shards test_faults"
+    names = "shop test_shop export test_export test_report test_leader test_shards test_rates test_faults"
     files = dict(zip(names.split(), codes, strict=True))
     on_leases = files["test_leader"].replace("zk_default, expire_session", "zk_fake_store")
     files["test_lease_leader"] = on_leases.replace("expire_session(", 'zk_fake_store.lose("/shop/reminders"')
     pytester.makepyfile(**files, test_coroutines=COROUTINES, test_zz_afterwards=AFTERWARDS)
     result = pytester.runpytest_subprocess("-W", "error")
-    result.assert_outcomes(passed=15)
+    result.assert_outcomes(passed=16)
 
 
 def test_child_processes_use_the_server_of_their_own_test(pytester: pytest.Pytester) -> None:
