@@ -31,8 +31,8 @@ class AttemptOutcome:
     value: Any = None  # what it has returned
     saw_no_loss: bool = True  # False = the work has seen a loss of the lock, and so may have returned early
     is_interrupted: bool = False  # the caller is to end at once, as after Ctrl-C
-    # The attempt has failed, and no host may retry it: the work has reported success after it was asked to
-    # stop, or no host can try again.
+    # The attempt failed, and no host may retry it. The work reported success after it was asked to stop, or it raised
+    # a task queue's signal that there is no result, or no host can try again.
     is_final: bool = False
     # The task queue that runs the function, such as Celery, must get the error or value now, so this call
     # does not retry.
