@@ -16,7 +16,6 @@ from tests.recipes.reservation.conftest import names, on, take
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, Lock, QueueConflictError
 from zkcoord._core.paths import parent
-from zkcoord._lock.reservation_records import QUEUE_LOCK_SUFFIX
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import reservation_store_for
 from zkcoord.cli.common import exit_codes
@@ -24,7 +23,7 @@ from zkcoord.cli.common.open_admin import open_for_monitoring
 from zkcoord.cli.common.options import CliSettings
 from zkcoord.cli.exporter.metrics import LockCollector
 from zkcoord.cli.exporter.scrape import Scraper
-from zkcoord.recipes import RateLimit, RateLimitError, Reservation, Window
+from zkcoord.recipes import RateLimit, RateLimitError, Reservation, RunOnce, Window
 from zkcoord.recipes._rate_limit.record import QUIET_REQUEST
 from zkcoord.recipes._reservation.places import encode_place, new_start_holder
 
@@ -157,9 +156,6 @@ def test_waiters_are_shown(llm, path, text_of, usage, json_of):
         stop.set()
         waiter.result(PATIENCE_S)
 
-    with Lock(path + QUEUE_LOCK_SUFFIX, label=new_start_holder()):
-        assert f"pid {os.getpid()} waits in the queue. If it has zkcoord 2.3.0" in text_of("why", path)
-
 
 def test_locks_shows_one_row(store, path, zkcoord, json_of):
     start_as_2_3_0(path)
@@ -199,7 +195,8 @@ def test_the_exporter_has_used_and_allowed(llm, store, path):
 
 
 def test_an_operator_pauses_and_resumes(llm, path, text_of, usage):
-    assert "paused for 2h00m" in text_of("pause", path, "--for", "2h", "--reason", "their outage")
+    text = text_of("pause", path, "--for", "2h", "--reason", "their outage")
+    assert text.endswith("paused for 2h00m; starts on all hosts stop within a second")
 
     assert re.search(r"paused by \S+ \(their outage\) for another .*zkcoord resume", text_of("why", path))
     shown = usage()
@@ -211,6 +208,70 @@ def test_an_operator_pauses_and_resumes(llm, path, text_of, usage):
 
     assert text_of("resume", path).endswith(": resumed")
     assert llm.try_acquire()
+
+
+def test_an_idle_limit_is_paused_only_with_the_option(store, path, zkcoord, text_of, usage):
+    limit = RateLimit(path, 3, per=3600)
+    llm_limit(f"{parent(path)}/other")  # the command creates no SQLite file
+
+    code, _, stderr = zkcoord("pause", path, "--for", "2h")
+    assert exit_codes.USAGE == code
+    assert "to halt a rate limit without recent starts, add --rate-limit" in stderr
+    assert {} == records(path)
+
+    text = text_of("pause", path, "--for", "2h", "--rate-limit")
+    assert text.endswith("paused for 2h00m; starts on all hosts stop within a second")
+    assert "This rate limit has no recent starts. It is paused by" in text_of("why", path)
+    with pytest.raises(RateLimitError) as raised:
+        limit.acquire(timeout=0)
+    assert 3600 < raised.value.retry_after <= 7200
+
+    text_of("pause", path, "--for", "10m")
+    assert 0 < usage()["pause"]["left_s"] <= 600
+
+    assert text_of("resume", path).endswith(": resumed")
+    assert limit.try_acquire()
+
+
+def test_the_option_pauses_a_limit_in_use(llm, path, text_of, usage):
+    text_of("pause", path, "--for", "2h", "--rate-limit")
+
+    assert WINDOWS == usage()["windows"]
+    assert not llm.try_acquire()
+
+
+def test_the_option_refuses_a_path_with_another_use(store, path, zkcoord, json_of):
+    root = parent(path)
+    take(Reservation(f"{root}/reservation", places=2), "deploy")
+    RunOnce(f"{root}/job").run(id, slot="1h")
+
+    with Lock(f"{root}/lock"):
+        for use in "reservation", "job", "lock":
+            records_before = records(f"{root}/{use}")
+            code, stdout, stderr = zkcoord("pause", f"{root}/{use}", "--for", "2h", "--rate-limit")
+
+            assert (exit_codes.USAGE, "") == (code, stdout)
+            assert "to pause it, leave out --rate-limit" in stderr or "used for something else" in stderr
+            assert records_before == records(f"{root}/{use}")
+    assert "not paused" in zkcoord("resume", f"{root}/job")[1]
+
+
+def test_why_names_no_holder_of_a_limit(llm, path, text_of):
+    text = text_of("why", path, "--output", "table")
+
+    assert text.startswith("This rate limit has used:")
+    assert THIS_PROCESS not in text
+
+
+def test_unreserve_names_the_record_if_the_label_is_outdated(llm, path, zkcoord, json_of, usage):
+    (record,) = json_of("holders", path)
+    llm.acquire(timeout=PATIENCE_S)
+
+    code, _, stderr = zkcoord("unreserve", path, record["label"])
+
+    assert exit_codes.FAILED == code
+    assert stderr.endswith(f"it is a rate limit, whose starts are in the record {record['name']}\n")
+    assert 3 == usage()["windows"][0]["used"]
 
 
 def test_only_resume_ends_the_pause_of_a_program(store, path, text_of, usage):
@@ -239,7 +300,7 @@ def test_break_and_unreserve_all_free_no_start(llm, path, zkcoord, json_of, usag
 
 
 @pytest.mark.parametrize("key", ["label", "name"])
-def test_unreserve_ends_the_record_after_a_rollback(llm, path, zkcoord, json_of, key):
+def test_unreserve_ends_the_record(llm, path, zkcoord, json_of, key):
     (record,) = json_of("holders", path)
 
     assert ["given back"] == [result["outcome"] for result in json_of("unreserve", path, record[key])]

@@ -229,6 +229,14 @@ ELSEWHERE = {
     "rate: each pause has a record": (_RATE_IN_TIME, "burst_of_pauses"),
     "rate: an event is polled for each call": (_RATE_IN_TIME, "each_poll"),
     "rate: why advises unreserve": ("tests/recipes/rate_limit/test_commands.py", "each_window and redis"),
+    "rate: pause takes any path for a rate limit": (
+        "tests/recipes/rate_limit/test_commands.py",
+        "another_use and redis",
+    ),
+    "rate: an idle limit's pause is a reservation's": (
+        "tests/recipes/rate_limit/test_commands.py",
+        "idle_limit and redis",
+    ),
     "reservation: a refusal does not look for its own place": (_PLACES_IN_TIME, "last_turn"),
     "reservation: only the caller's limit counts": (_PLACES, "smallest_number and threads-memory"),
     "reservation: an expired place is free while it is renewed": (_PLACES_IN_TIME, "without_the_line"),

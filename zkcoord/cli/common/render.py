@@ -161,7 +161,7 @@ def _print_table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
 
     Below it come the details of rows that were cut, the cut paths in full (on stderr), and the view's summary.
     """
-    from rich.console import Console  # slow to load, and only needed here
+    from rich.console import Console  # slow to load
     from rich.text import Text
 
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
@@ -185,14 +185,22 @@ def _print_table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
         sys.stdout.flush()
         sys.stderr.writelines(f"in full: {path}\n" for path in table.cut_paths)
     if view.summary:
-        sys.stdout.writelines(line + "\n" for line in _summary_lines(view.summary, console.width))
-        sys.stdout.flush()
+        sys.stdout.write("\n")
+        print_summary(view.summary)
     return count
+
+
+def print_summary(summary: Summary) -> None:
+    """Print a summary to stdout, as wide as a table."""
+    from rich.console import Console  # slow to load
+
+    width = Console(file=sys.stdout).width if sys.stdout.isatty() else _FILE_WIDTH
+    sys.stdout.writelines(line + "\n" for line in _summary_lines(summary, width))
+    sys.stdout.flush()
 
 
 def _summary_lines(summary: Summary, width: int) -> Iterator[str]:
     """Yield the lines of a summary, wrapped to `width`. Hosts, paths and the command are not broken, for copying."""
-    yield ""
     for sentence in summary.sentences:
         yield from wrap(sentence, width, breaks_words=False)
     hint = f"hint: {summary.hint}{':' if summary.command else ''}"
