@@ -32,6 +32,12 @@ COSTS = {
         "One round trip to read any number of znodes, and one to write",
         {"update": 2},
     ),
+    "rate-limit": (
+        "rate_limit",
+        "two round trips for a start, and one for a refused try",
+        {"lone start": 2, "refused try": 1},
+    ),
+    "reservation": ("reservation", "a repeated renewal takes two round trips", {"repeated renewal": 2}),
     "registry": (
         "service_registry",
         "six round trips to register an instance. Two to read a service",

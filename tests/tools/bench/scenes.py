@@ -281,6 +281,38 @@ def run_once(on: Stage) -> None:
                 job.run(lambda grant: None, slot=f"slot-{number:03}")
 
 
+def rate_limit(on: Stage) -> None:
+    """starts"""
+    limit = recipes.RateLimit(on.path, on.size + 2, per=3600, client=on.client)
+    with on.step("first start"):
+        limit.acquire()
+    with on.step("second start"):
+        limit.acquire()
+    with on.step("lone start", on.size):
+        for _ in range(on.size):
+            limit.acquire()
+    with on.step("refused try", on.size):
+        for _ in range(on.size):
+            assert not limit.try_acquire()
+
+
+def reservation(on: Stage) -> None:
+    """other places"""
+    others = recipes.Reservation(on.path, places=on.size + 1, client=on.other)
+    for number in range(on.size):
+        others.acquire(f"order-{number}", ttl=600)
+    places = recipes.Reservation(on.path, places=on.size + 1, client=on.client)
+    with on.step("acquire"):
+        places.acquire("mine", ttl=600)
+    for name in ("first renewal", "repeated renewal"):
+        with on.step(name):
+            assert places.renew("mine", ttl=600)
+    with on.step("holders"):
+        places.holders()
+    with on.step("release"):
+        assert places.release("mine")
+
+
 def registry(on: Stage) -> None:
     """other instances"""
     with ExitStack() as stack:
@@ -344,6 +376,8 @@ SCENES: dict[str, tuple[Scene, Scene | None]] = {
     "election": (election, kazoo_election),
     "partitioner": (partitioner, kazoo_partitioner),
     "run-once": (run_once, None),
+    "rate-limit": (rate_limit, None),
+    "reservation": (reservation, None),
     "registry": (registry, None),
     "worker-id": (worker_id, None),
 }
