@@ -1,7 +1,8 @@
 """
 Real processes share the places of real servers, under random kills, pauses, lost answers, restarts and wrong clocks.
 
-The long run ``reservations`` has more faults and other seeds.
+The long run ``reservations`` has more faults and other seeds. It repeats each case with half of the processes on the
+last release, for which it needs the history of the repository.
 """
 
 import os
@@ -15,6 +16,8 @@ from itertools import accumulate, product
 
 import pytest
 
+from tests.releases.running import REPOSITORY, check_out
+from tests.releases.samples import LAST
 from tests.support.faults.link import Link
 from tests.support.samples.seeds import SEED
 from tests.support.servers.databases import Postgres, Redis
@@ -25,6 +28,7 @@ from tests.support.waiting import PATIENCE_S, wait_until
 pytestmark = pytest.mark.system
 
 FAULTS = int(os.environ.get("ZKCOORD_RESERVATION_FAULTS", "8"))
+FLEETS = ("new", "mixed") if "ZKCOORD_RESERVATION_FAULTS" in os.environ else ("new",)
 PLACES, WORKERS, SESSION_S, TTL_S = 2, 4, 2.0, 0.5
 
 #: Writes "ask" before a name's first call, "in" once it has a place, "out" before its release, and then "done". One
@@ -40,6 +44,7 @@ time.time_ns = lambda real=time.time_ns: real() + ahead_s * 10**9
 import zkcoord
 from zkcoord.recipes import Reservation
 
+assert zkcoord.__file__.startswith(os.getcwd()), zkcoord.__file__
 logging.disable(logging.CRITICAL)
 zkcoord.configure(hosts, session_timeout={SESSION_S})
 key, file = Reservation("/faults/key", places={PLACES}), os.open(log, os.O_WRONLY | os.O_APPEND)
@@ -142,18 +147,22 @@ def test_the_check_finds_each_broken_promise():
     assert {"a has a place after its release"} == problems_of([*lines(("a", 1, 1)), "kept a 0 2 inf"])
 
 
+@pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("kind", ["ensemble", "redis", "postgres"])
-def test_places_are_never_exceeded_and_tokens_only_rise(kind, tmp_path, request, hosts_of):
+def test_places_are_never_exceeded_and_tokens_only_rise(kind, fleet, tmp_path, request, hosts_of):
     request.getfixturevalue("zookeeper") if kind == "ensemble" else hosts_of(
         kind
     )  # skips without the program
     draw, log, workers = random.Random(SEED), tmp_path / "log", {}
     log.touch()
+    # With ``-c``, a worker imports zkcoord from its working directory.
+    sources = [REPOSITORY, check_out(LAST, tmp_path / "release")] if fleet == "mixed" else [REPOSITORY]
 
     def start(number):
         ahead_s = draw.choice([0, -(10**8), 10**8])
         workers[number] = programs.start(
-            [sys.executable, "-c", WORKER, hosts, str(number), log, str(ahead_s)]
+            [sys.executable, "-c", WORKER, hosts, str(number), log, str(ahead_s)],
+            cwd=sources[number % len(sources)],
         )
 
     def kill(number):
