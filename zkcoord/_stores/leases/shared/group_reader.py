@@ -76,7 +76,12 @@ def member_lock_spec(path: str, id: str, data: str, token: int) -> Spec:
 
 
 class GroupReader:
-    """Reads one group's members, and caches their descriptions for the next read."""
+    """
+    Reads one group's members, and caches their descriptions for the next read.
+
+    Threads, tasks and forked children may share it without a lock. Each read works on its own copy of the cache, and
+    then replaces the cache as a whole. A description never changes, so an older cache only costs another read.
+    """
 
     def __init__(self, server: LeaseServer, path: str) -> None:
         self._server = server
