@@ -33,9 +33,21 @@ _RUNS = "tests/celery/test_runs.py"
 _REVOKES = "tests/celery/test_revokes.py"
 _CONFIRMS = "tests/celery/test_confirms.py"
 _SIGNALS = "tests/cli/run/test_stop_signals.py"
+_EXPECTED_RECORDS = "tests/recipes/reservation/test_expected_records.py"
+_CONTENDED = "tests/stores/every_store/test_contended_queues.py"
 
 #: For mutants whose killer is not in the test file that is named like the changed one: a file, and pytest's ``-k``.
 ELSEWHERE = {
+    "round trips: each call of members reads all descriptions": (
+        "tests/recipes/group/test_descriptions.py",
+        "only_new",
+    ),
+    "round trips: a guess is used although there are more records": (_EXPECTED_RECORDS, "has_changed"),
+    "round trips: a failed probe is taken for the time": (_EXPECTED_RECORDS, "a_probe_that"),
+    "round trips: a place without a ttl probes for ever": (_EXPECTED_RECORDS, "lost_its_ttl"),
+    "round trips: the guesses are unbounded": (_EXPECTED_RECORDS, "ten_thousand"),
+    "round trips: why misses the semaphores on Redis": (_CONTENDED, "redis"),
+    "round trips: why misses a semaphore with a hashed name": (_CONTENDED, "sqlite"),
     "a dead waiter's place outlasts its lease": (_LOCAL_QUEUE, "many_paths"),
     "all waiters for a locked row take a thread": ("tests/stores/leases/test_blocked_paths.py", "at_once"),
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
