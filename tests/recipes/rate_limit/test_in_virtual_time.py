@@ -9,7 +9,7 @@ import pytest
 from tests.recipes.rate_limit.conftest import used, worst_window
 from tests.recipes.reservation.test_in_virtual_time import hang_up, once
 from zkcoord import AcquireCancelledError, ConnectionLostError
-from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation
+from zkcoord.recipes import AsyncRateLimit, AsyncStart, RateLimit, RateLimitError, Reservation
 from zkcoord.recipes._rate_limit.record import is_rate_record
 from zkcoord.recipes._reservation.places import new_start_holder
 
@@ -36,7 +36,7 @@ def start(virtual, memory, count=1, per=10, timeout=None):
     return virtual.new_host().run(call)
 
 
-def test_waiters_start_in_order_and_just_when_the_oldest_start_ends(virtual, memory):
+def test_waiters_start_in_order_and_just_when_the_margin_of_the_oldest_start_ends(virtual, memory):
     calls = []
     for _ in range(8):
         calls.append(start(virtual, memory, 2, 60))
@@ -44,7 +44,7 @@ def test_waiters_start_in_order_and_just_when_the_oldest_start_ends(virtual, mem
     times = [one.result() for one in calls]
 
     assert sorted(times) == times
-    assert all(59.99 < later - at < 60.03 for at, later in zip(times, times[2:], strict=False))
+    assert all(60.99 < later - at < 61.03 for at, later in zip(times, times[2:], strict=False))
     assert 0 == memory.steps["paths"]
     assert {"/rate/%line"} == {name for name, entry in memory.lock_states.items() if entry.token}
 
@@ -152,8 +152,11 @@ def test_a_write_that_waits_at_the_server_wastes_no_start(virtual, memory):
 
 def test_a_late_answer_gives_no_stale_start(virtual, memory):
     memory.after = once("put", lambda: virtual.sleep(1))
+    limit = limit_of(memory)
 
-    assert limit_of(memory).try_acquire() is False
+    assert limit.try_acquire() is True
+    virtual.sleep(9.9)
+    assert limit.try_acquire() is False
 
 
 def test_a_write_that_waits_at_the_server_gives_no_start_in_a_pause(virtual, memory):
@@ -299,7 +302,8 @@ def test_waiters_go_on_when_a_program_cancels_all_other_tasks(virtual, memory):
         stop.set()
         return await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 0.11)
 
-    assert 3 == virtual.new_host().run(asyncio.run, main()).result().count(None)
+    results = virtual.new_host().run(asyncio.run, main()).result()
+    assert 3 == sum(isinstance(result, AsyncStart) for result in results)
 
 
 def test_a_caller_of_2_3_0_that_has_counted_adds_no_start_unseen(virtual, memory):

@@ -25,7 +25,8 @@ def usage(path):
 
 def test_a_full_window_refuses_and_says_for_how_long(make, path):
     limit = make(3, per=timedelta(hours=1))
-    assert [None] * 3 == [limit.acquire(timeout=PATIENCE_S) for _ in range(3)]
+    for _ in range(3):
+        limit.acquire(timeout=PATIENCE_S)
     before = records(path)
 
     assert limit.try_acquire() is False
@@ -69,7 +70,7 @@ def test_new_numbers_count_at_once(make):
 def test_a_crowd_gets_exactly_the_count(make, path):
     def call():
         try:
-            return limit.acquire(weight=7, timeout=0.01) is None
+            return limit.acquire(weight=7, timeout=0.01) is not None
         except RateLimitError:
             return False
 
@@ -230,11 +231,12 @@ def test_a_wrong_window_is_named(name, value):
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        *(("weight", weight) for weight in (0, -1, 1.0, True, "1", None, [1], 11, {"token": 1}, {1: 1})),
-        *(("weight", {"tokens": weight}) for weight in (0, 2.5, float("nan"), True, None, 1001)),
+        *(("weight", weight) for weight in (-1, 1.0, True, "1", None, [1], 11, {"token": 1}, {1: 1})),
+        *(("weight", {"tokens": weight}) for weight in (-1, 2.5, float("nan"), True, None, 1001)),
         *(("until", until) for until in (5, False, print, threading.Event)),
+        *(("seconds", seconds) for seconds in (1_800_000_000.5, 10**400, timedelta(days=367))),
         *(("timeout", timeout) for timeout in (-1, "1")),
-        *(("seconds", seconds) for seconds in (-1, float("nan"), float("inf"), "6", None, True)),
+        *(("seconds", seconds) for seconds in (float("nan"), float("inf"), -float("inf"), "6", None, True)),
     ],
     ids=lambda value: str(value)[:16],
 )

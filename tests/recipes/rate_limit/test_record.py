@@ -47,7 +47,7 @@ def with_each_value_replaced(value, replacement):
 
 
 @pytest.mark.parametrize(
-    ("age_ms", "main", "tokens", "waiting"), [(0, 4, 7200, 1), (98, 1, 7200, 1), (59_500, 0, 1800, 0)]
+    ("age_ms", "main", "tokens", "waiting"), [(0, 3, 7200, 1), (98, 1, 7200, 1), (59_500, 0, 1800, 0)]
 )
 def test_a_record_of_2_4_0_is_read(age_ms, main, tokens, waiting):
     usage = usage_of(survey_of(RECORD, age_ms))

@@ -24,7 +24,7 @@ def in_tasks(tasks: Tasks) -> Callable[..., Any]:
         if kind is ServiceRegistry:
             return TaskServiceRegistry(tasks, *arguments, **keywords)
         twin = getattr(recipes, f"Async{kind.__name__}")
-        tasks.twins = (*tasks.twins, twin)
+        tasks.twins = (*tasks.twins, twin, recipes.AsyncStart)
         return tasks.face(twin(*arguments, **keywords))
 
     return make
