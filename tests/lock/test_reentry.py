@@ -135,7 +135,7 @@ def test_refusal_names_a_stall(virtual, memory):
 def test_acquire_that_is_the_first_to_notice_the_loss_is_refused(place):
     for kind, (outer, inner) in pairs(place).items():
         grant = outer().acquire()
-        grant._hold.max_hold_until = (
+        grant._hold.limit_at = (
             0.0  # as after a pause beyond max_hold, which the store's thread has not seen yet
         )
         assert is_refused(inner().acquire), kind

@@ -60,7 +60,7 @@ def impatient(monkeypatch):
 
 
 def lose(grant):
-    grant._hold.max_hold_until = 0.0  # as at the end of `max_hold`
+    grant._hold.limit_at = 0.0  # as at the end of `max_hold`
 
 
 def calls_of(work):

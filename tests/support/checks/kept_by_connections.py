@@ -145,7 +145,7 @@ class Checks:
         with pytest.raises(GrantLostError, match="roll the connection back"), engine.begin() as own:  # noqa: PT012
             with lock(max_hold=3600) as grant:
                 own.execute(DEPOSIT)
-            grant._hold.max_hold_until = 0.0
+            grant._hold.limit_at = 0.0
 
         assert 0 == state(engine, lock)[0]
 

@@ -182,7 +182,7 @@ class Checks:
     def test_a_loss_fails_each_commit_until_the_rollback(self, engine, session, lock):
         with lock(max_hold=3600) as grant:
             deposit(session)
-        grant._hold.max_hold_until = 0.0
+        grant._hold.limit_at = 0.0
 
         for _ in range(2):
             with pytest.raises(GrantLostError, match="roll the session back"):

@@ -100,7 +100,7 @@ def reader():
         shop.read()
         raise OSError
     wait_until_free()
-    grant._hold.max_hold_until = 0.0
+    grant._hold.limit_at = 0.0
     shop.write()
     shop.session.commit()  # needs the lock no more
 
@@ -130,8 +130,8 @@ def loss(when):
     with suppress(GrantLostError), lock(max_hold=3600) as grant:
         shop.write()
         if when == "before the release":
-            grant._hold.max_hold_until = 0.0
-    grant._hold.max_hold_until = 0.0
+            grant._hold.limit_at = 0.0
+    grant._hold.limit_at = 0.0
     notes = []
     try:
         shop.session.commit()
