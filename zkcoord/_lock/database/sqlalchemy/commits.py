@@ -32,7 +32,7 @@ from zkcoord._lock.database.transaction_grant import TransactionGrant
 #: Raises if a grant does not have its lock.
 type _Check = Callable[[TransactionGrant], object]
 
-_check_grant: _Check = methodcaller("check")
+_check_grant: _Check = methodcaller("_check_held")
 
 
 def check_held(
