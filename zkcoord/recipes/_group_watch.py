@@ -53,6 +53,10 @@ class GroupWatch(ConfigWatch):
         """Return whether no more states will arrive, which here means that the process is exiting."""
         return process.is_exiting()
 
+    def _was_never_admitted(self, problem: ZkCoordError) -> bool:
+        """Return whether `problem` says that the store refuses a client that has never worked."""
+        return problem._is_rejection and not problem._follows_success
+
     def _read(self, state: dict[str, tuple[str, int, int]]) -> tuple[Config, object]:
         """
         Return the `Config` of a polled state, and the state itself, by which the base class detects a change.
