@@ -34,6 +34,7 @@ KINDS = {
     "countdown": lambda: {"countdown": random.uniform(0.01, 0.2)},
     "expires": lambda: {"expires": 3000},
     "queue": lambda: {"queue": "other"},
+    "usual queue": lambda: {"queue": "celery"},
     "eta": lambda: {"eta": datetime.now(UTC) + timedelta(seconds=2)},
 }
 

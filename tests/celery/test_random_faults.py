@@ -117,7 +117,9 @@ def faults(log, calls, sent, states, killed):
         if call.holder not in sent:
             return "its task was never sent"
         serves_most = has_run(call.holder, call.ended)
-        if call.kind != sent[call.holder].kind and (call.kind == "eta" or not serves_most):
+        kinds = {call.kind, sent[call.holder].kind}
+        is_same_kind = len(kinds) == 1 or kinds == {"now", "usual queue"}
+        if not is_same_kind and (call.kind == "eta" or not serves_most):
             return "its task is of another kind"
         if call.holder in killed and call.began > first["begin", call.holder] + 30 + PATIENCE_S / 6:
             return "its task's worker was killed long ago"

@@ -46,7 +46,7 @@ def make_task(routes=None, own_options=None, **settings):
     app = Celery(broker="memory://", set_as_current=False)
     app.conf.update(task_routes=routes, **settings)
     unique = {"unique": "/reports", "unique_ttl": 60, "unique_until": "start"}
-    return app.task(base=UniqueTask, name="build", shared=False, **unique, **(own_options or {}))(build)
+    return app.task(base=UniqueTask, name="build", shared=False, **unique | (own_options or {}))(build)
 
 
 @pytest.mark.parametrize(
@@ -158,3 +158,60 @@ def test_a_router_function_is_asked_only_for_a_task_that_is_sent(destinations):
 
     assert 2 == len(destinations)
     assert 2 == router.call_count
+
+
+#: Ways in which a region makes its own queue the usual one.
+REGIONS = {
+    "default queue": lambda queue: make_task(task_default_queue=queue),
+    "route": lambda queue: make_task({"build": {"queue": queue}}),
+    "task's own": lambda queue: make_task(own_options={"queue": queue}),
+}
+
+
+@pytest.mark.parametrize("is_behind_another_kind", [False, True])
+@pytest.mark.parametrize("options", [{}, {"countdown": 30}, {"priority": 3}])
+@pytest.mark.parametrize("make_region", REGIONS.values(), ids=REGIONS)
+def test_each_region_that_names_its_usual_queue_gets_one_task(
+    destinations, make_region, options, is_behind_another_kind
+):
+    tasks = {queue: make_region(queue) for queue in ("eu", "us", "asia")}
+    if is_behind_another_kind:
+        tasks["eu"].apply_async(countdown=600)
+        destinations.clear()
+
+    for queue, task in [*tasks.items()] * 2:
+        task.apply_async(queue=queue, **options)
+
+    assert ["eu", "us", "asia"] == [routing_key for _, routing_key, _ in destinations]
+
+
+@pytest.mark.parametrize(("name", "values"), [("routing_key", ["pdf", "csv"]), ("priority", [0, 9])])
+def test_senders_that_name_another_usual_option_each_get_a_task(destinations, name, values):
+    for value in values:
+        make_task({"build": {**KEYED["build"], name: value}}).apply_async(**{name: value})
+
+    assert 2 == len(set(destinations))
+
+
+def test_a_task_in_a_named_queue_serves_only_the_calls_for_that_queue(destinations):
+    in_europe = make_task(task_default_queue="eu")
+    in_america = make_task(task_default_queue="us")
+
+    queued = in_europe.apply_async(queue="eu")
+
+    assert queued.id == in_america.apply_async(queue="eu").id
+    assert not in_america.delay().is_duplicate
+    assert [("", "eu", None), ("", "us", None)] == destinations
+
+
+def test_a_plain_task_serves_a_call_that_names_the_usual_queue(destinations):
+    task = make_task(SLOW)
+
+    assert task.delay().id == task.apply_async(queue="slow").id
+
+
+def test_a_path_with_the_region_gives_each_region_a_task_for_plain_calls(destinations):
+    for region in ("eu", "us", "eu", "us"):
+        make_task(own_options={"unique": f"/reports/{region}"}, task_default_queue=region).delay()
+
+    assert [("", "eu", None), ("", "us", None)] == destinations
