@@ -7,6 +7,7 @@ import shlex
 from contextlib import ExitStack
 from datetime import timedelta
 
+import click
 import pytest
 from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, make_digest_acl
@@ -16,7 +17,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import settings
 from zkcoord._stores.drivers import driver_for
 from zkcoord.errors import explain
-from zkcoord.recipes import Counter, LeaderElection, RunOnce, once
+from zkcoord.recipes import Counter, LeaderElection, NumberLimitError, RateLimit, RunOnce, once
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +128,72 @@ def test_an_advised_command_reaches_the_programs_store(hosts_of, use, path, zkco
     RunOnce(path, client=url).run(id, slot="1d")
     follow(advice(lambda: RunOnce(path, client=url).run(id, slot="1h")))
     RunOnce(path, client=url).run(id, slot="1h")
+
+
+@pytest.mark.parametrize("source", ["variable", "configure", "client"])
+def test_a_zklock_on_a_url_is_told_at_once_to_write_lock(hosts_of, use, path, source):
+    url = hosts_of("sqlite")
+    client = url if source == "client" else None
+    if source == "variable":
+        use(url)
+    elif source == "configure":
+        z.configure(url)
+
+    beginning = " ".join(advice(lambda: z.ZkLock(path, client=client).acquire()).split()[:30])
+
+    name = re.search(r"write (\w+) in place of ZkLock", beginning)[1]
+    assert getattr(z, name)(path, client=client).acquire(timeout=PATIENCE_S).release()
+
+
+def test_a_click_option_is_told_that_its_default_belongs_in_the_def(hosts_of, use, path):
+    def second_start(function):
+        job = once(f"{path}/{function.__name__}", slot="month")(function)
+        command = click.command()(click.option("--workers", default=4)(job))
+        command([], standalone_mode=False)
+        command(["--workers", "8"], standalone_mode=False)
+
+    def as_written(workers):
+        runs.append(workers)
+
+    def as_advised(workers=4):
+        runs.append(workers)
+
+    use(hosts_of("sqlite"))
+    runs = []
+
+    assert "a default in the function's `def`" in advice(lambda: second_start(as_written))
+    second_start(as_advised)
+    assert [4, 4] == runs
+
+
+@pytest.mark.parametrize("number", [10**5000, -(10**5000)], ids=["positive", "negative"])
+@pytest.mark.parametrize(
+    ("mistake", "kind"),
+    [
+        (lambda path, number: RateLimit(path, number, per=1), z.ConfigError),
+        (lambda path, number: RateLimit(path, 5, per=1).acquire(weight=number), z.ConfigError),
+        (lambda path, number: z.Semaphore(path, permits=number), z.ConfigError),
+        (lambda path, number: Counter(path).add(number), NumberLimitError),
+    ],
+    ids=["count", "weight", "permits", "counter"],
+)
+def test_a_number_that_is_too_long_to_print_gets_the_usual_error(hosts_of, use, path, mistake, kind, number):
+    use(hosts_of("zookeeper"))
+
+    assert "number of over 80 digits" in advice(lambda: mistake(path, number), kind)
+
+
+@pytest.mark.parametrize(
+    ("acl", "ending"),
+    [
+        ("digest:app:s3cret", "not str"),
+        (CREATOR_ALL_ACL[0], "not a single ACL"),
+        ([*CREATOR_ALL_ACL, "digest:app:s3cret"], "not a list that contains str"),
+        ([CREATOR_ALL_ACL[0]._replace(perms="all")], "perms, scheme or id is invalid"),
+    ],
+)
+def test_a_wrong_acl_is_told_what_it_is(hosts_of, acl, ending):
+    assert advice(lambda: z.Coordinator(hosts_of("zookeeper"), acl=acl)).endswith(ending)
 
 
 def test_sqlite_asks_for_its_directory(tmp_path):

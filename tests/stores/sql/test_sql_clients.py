@@ -132,6 +132,27 @@ def test_option_that_libpq_refuses_is_no_outage(postgres, tmp_path, monkeypatch,
         lock_of(lambda: psycopg.connect(settings)).acquire()
 
 
+@pytest.mark.parametrize(
+    "demand",
+    [
+        "channel_binding=require",
+        "require_auth=scram-sha-256",
+        "require_auth=!none",
+        "sslcertmode=require",
+        "gssencmode=require",
+        "min_protocol_version=3.2",
+    ],
+)
+def test_demand_that_the_server_does_not_meet_is_no_outage(postgres, demand):
+    url = f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres"
+    with psycopg.connect(url) as connection:
+        if "protocol" in demand and connection.info.server_version >= 180_000:
+            pytest.skip("this server has the newest protocol")
+
+    with pytest.raises(ConfigError, match="the server rejects this client"):
+        lock_of(f"{url}?{demand}").acquire()
+
+
 def test_missing_socket_is_an_outage():
     with pytest.raises(psycopg.OperationalError, match="connection is bad") as caught:
         psycopg.connect("host=/no/such/directory")
