@@ -40,10 +40,7 @@ EXEMPT = {
         "_lock/scope.py:run_callback",
         "_runtime/tasks.py:call_and_catch",
     ],
-    "only commands call it": [
-        "_stores/sql/__init__.py:wrong_store_warning",
-        "_stores/sql/health.py:_check_privileges",
-    ],
+    "only commands call it": ["_stores/sql/health.py:_check_privileges"],
     "it catches what it has just raised": ["_runtime/asyncio_names.py:_clean_up_after"],
     "it guards a logging handler, which may drop the exception itself": ["_runtime/callbacks.py:_work"],
     "Ctrl-C only ends the last wait of an exit": ["_runtime/connects.py:finish"],

@@ -44,13 +44,6 @@ class Driver(ABC):
     def check_exists(self, client: object) -> None:  # noqa: B027 - most stores have nothing to check
         """Raise `ConfigError` if connecting would create an empty store. Commands that only read call this."""
 
-    def wrong_store_warning(self, client: object) -> str:
-        """
-        Return a warning if the client may point to the wrong store; by default "". A command that has found no holder
-        prints it.
-        """
-        return ""
-
     def __repr__(self) -> str:
         return f"<driver {self.name}>"
 

@@ -269,7 +269,7 @@ def test_a_refusal_before_the_last_connect_is_not_the_cause(zookeeper, monkeypat
     [
         ("--hosts", "postgresql", 'the module psycopg: pip install "psycopg[binary]"'),
         ("ZKCOORD_HOSTS", "mysql", 'the module pymysql: pip install "pymysql[rsa]"'),
-        ("--sql", "postgresql+psycopg2", "the module psycopg2: pip install psycopg2-binary"),
+        ("--hosts", "postgresql+psycopg2", "the module psycopg2: pip install psycopg2-binary"),
         ("--hosts", "redis", "the redis package: pip install redis"),
     ],
 )

@@ -76,11 +76,11 @@ def test_deadlocks_has_one_line_for_each_step_with_its_token(anywhere, path, zkc
     assert [1, 1] == [sum(str(token) in line.split() for line in lines) for token in tokens.values()]
 
 
-def test_the_older_options_of_holders_show_each_holder_of_a_semaphore(hosts_of, path, zkcoord):
-    for option, url in (("--redis", hosts_of("redis")), ("--sql", hosts_of("sqlite"))):
+def test_holders_shows_each_holder_of_a_semaphore(hosts_of, path, zkcoord):
+    for url in (hosts_of("redis"), hosts_of("sqlite")):
         pool = lock_at(url, path, permits=2, client=url, lease=3000)
         with pool.acquire() as first, pool.acquire() as second:
-            found = json.loads(zkcoord("holders", path, option, url, "--json")[1])
+            found = json.loads(zkcoord("holders", path, "--hosts", url, "--json")[1])
 
         assert [(first.token, "alive"), (second.token, "alive")] == [
             (one["token"], one["client"]) for one in found

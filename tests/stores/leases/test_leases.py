@@ -804,10 +804,10 @@ def test_import_loads_no_driver() -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["--redis", ""], "--redis is not the URL of a Redis server"),
-        (["--sql", ""], "--sql is not a URL that SQLAlchemy can use"),
-        (["--sql", "sqlite:////nowhere/typo.db"], "there is no database /nowhere/typo.db"),
-        (["--sql", "sqlite:///locks.db", "--waiting"], "give the URL as --hosts"),
+        (["--hosts", ""], "its list of servers is empty"),
+        (["--hosts", "sqlite:////nowhere/typo.db"], "there is no database /nowhere/typo.db"),
+        (["--redis", ""], "there is no option --redis: give its URL as --hosts"),
+        (["--sql", "sqlite:///locks.db"], "there is no option --sql: give its URL as --hosts"),
     ],
 )
 def test_command_line_does_not_answer_another_question(
@@ -818,14 +818,12 @@ def test_command_line_does_not_answer_another_question(
     assert problem in capsys.readouterr().err
 
 
-def test_command_line_says_if_a_database_has_no_locks(
-    connect: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """It may be the wrong one."""
-    connect().close()
-    where = ["holders", "/a", "--sql", f"sqlite:///{tmp_path / 'locks.db'}"]
-    assert 0 == run(where)
-    assert "is it the right database" in capsys.readouterr().err
-    SqlLock("/a", client=connect).acquire().release()
-    assert 0 == run(where)
-    assert "database" not in capsys.readouterr().err
+@pytest.mark.parametrize("variable", ["ZKCOORD_HOLDERS_REDIS", "ZKCOORD_HOLDERS_SQL"])
+def test_variable_of_a_removed_store_option_is_not_ignored(variable, hosts, monkeypatch, capsys):
+    monkeypatch.setenv(variable, "redis://app:secret@127.0.0.1")
+
+    assert 64 == run(["holders", "/a", "--hosts", hosts])
+
+    error = capsys.readouterr().err
+    assert f"unset {variable}, and give its URL as --hosts" in error
+    assert "secret" not in error

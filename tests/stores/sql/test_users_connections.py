@@ -30,7 +30,6 @@ from zkcoord import (
     hold_until_commit,
     hold_until_commit_async,
 )
-from zkcoord._stores.sql import DRIVER
 from zkcoord.recipes import RunOnce
 
 
@@ -198,8 +197,7 @@ def test_url_gets_the_listeners_of_classes_except_those_for_checkouts(tmp_path, 
     for name in ("checkout", "checkin"):
         listen_to_all(sqlalchemy.Pool, name, lambda *_, name=name: seen.append(name))
 
-    assert use(url := f"sqlite:///{tmp_path}/shop.db")
-    assert "" == DRIVER.wrong_store_warning(url)
+    assert use(f"sqlite:///{tmp_path}/shop.db")
     assert {str(tmp_path / "chosen.db")} == set(seen)
     assert not (tmp_path / "shop.db").exists()
 
