@@ -10,7 +10,7 @@ from zkcoord.recipes._jobs import disputes, pauses, slots
 STORED_FIELDS = {
     disputes.Dispute: "holder beat_at beat_s rival rival_at rival_beat_s",
     pauses.Pause: "since until by reason",
-    slots.SchedulePlan: "slot due asked next_at overdue_at zone is_fixed offset_s",
+    slots.SchedulePlan: "slot due asked next_at overdue_at zone offset_s",
     slots.JobAttempt: "slot due asked number state host began took error late retry_at arguments_digest",
 }
 

@@ -233,7 +233,7 @@ def test_etc_utc_is_utc_on_a_mounted_host_and_repeats_no_run_of_an_earlier_relea
 
     assert ["2027-01-01T01:30Z", "2027-01-02T01:30Z"] == [today.name, tomorrow.name]
     assert (local.name, None) == (equivalent_slot(today, history).name, equivalent_slot(tomorrow, history))
-    assert "Etc/UTC" == after_run(history, tomorrow).plan.zone  # which that release requires
+    assert "UTC" == after_run(history, tomorrow).plan.zone
 
 
 @pytest.mark.parametrize("offset_s", [None, 0, "1", 1e99, float("nan")])

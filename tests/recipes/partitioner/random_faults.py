@@ -28,10 +28,6 @@ from zkcoord.recipes.partitioner import assign
 STRIKES = int(os.environ.get("ZKCOORD_SHARD_STRIKES", "3"))
 SHARDS, LEASE_S, OWNED_AFTER_S = 12, 4.0, 5.0
 
-#: The last release that knows no offers, and the first one that helps a sick member.
-WITHOUT_OFFERS = "81db7056"
-WITH_OFFERS = "9520ce93"
-
 SERVERS = {
     "redis": (Redis, "redis://127.0.0.1:{}"),
     "postgres": (Postgres, "postgresql://postgres@127.0.0.1:{}/postgres"),
@@ -108,9 +104,9 @@ class Fleet:
 
 
 @pytest.fixture
-def folders(request):
-    """Those of a release, by default the last one, and of today's code."""
-    with unpacked(getattr(request, "param", LAST)) as found:
+def folders():
+    """Those of the last release, and of today's code."""
+    with unpacked(LAST) as found:
         yield list(found.values())
 
 
@@ -159,27 +155,8 @@ def test_no_shard_has_two_owners_and_each_is_soon_owned_again(folders, fleet, re
     assert [3] * 4 == list(Counter(fleet.owners(0).values()).values())
 
 
-@pytest.mark.parametrize("fleet", ["zookeeper"], indirect=True)
-@pytest.mark.parametrize("folders", [WITHOUT_OFFERS], indirect=True)
-def test_a_sick_member_keeps_trying_if_its_helper_knows_no_offers(folders, fleet):
-    fleet.add("old", folders[0], "threads")
-    fleet.until_even()
-    fleet.add("sick", folders[1], "threads")
-    shares = assign(SHARDS, ["old", "sick"])
-
-    def tries():
-        fleet.owners(0)
-        return Counter(shard for shard, _, _, name in fleet.steps if name == "sick")
-
-    wait_until(
-        lambda: len(tries()) == 6 and min(tries().values()) >= 7, 3 * PATIENCE_S
-    )  # the fifth is offered
-    assert shares == fleet.owners(0)
-
-
 @pytest.mark.parametrize("sick_release", ["old", "new"])
 @pytest.mark.parametrize("fleet", ["zookeeper", "redis"], indirect=True)
-@pytest.mark.parametrize("folders", [WITH_OFFERS], indirect=True)
 def test_old_and_new_members_share_the_help_for_a_sick_one(folders, fleet, sick_release):
     fleet.add("old", folders[0], "threads")
     fleet.add("new", folders[1], "asyncio")

@@ -60,9 +60,8 @@ def test_command_that_exits_with_0_after_a_signal(start, path, name, command):
     code, out, err = cli.finish(process)
     assert (128 + number, f"failed 1 {128 + number}\n", True) == (code, out, "--let-finish" in err)
     assert (name == "HUP") == ("nohup" in err)
-    # Hosts of 1.5.4 only know that a slot is over when its attempts are used up.
     (record,) = Job(path).store.read([f"{path}/slot-a"], Deadline(PATIENCE_S))
-    assert {"outcome": "failed", "attempt": 3}.items() <= json.loads(record.data).items()
+    assert {"outcome": "failed", "attempt": 1, "final": 1}.items() <= json.loads(record.data).items()
     check_is_final(path, f"exited with 0 after {name}")
 
 

@@ -18,9 +18,7 @@ The job's record has one schedule, and only hosts with that schedule run the job
 3. The dispute ends an hour after the rival's next planned time. A rival that is still running has woken up and noticed
    the change by then, and prolongs the dispute.
 4. A running timer may find a schedule without heartbeats: an operator has set it, or its hosts send none, as with
-   ``zkcoord run`` and very old releases. The timer replaces that schedule only after the job has missed a run.
-
-The dispute has a record of its own, since earlier releases drop the fields of the job's record that they do not know.
+   ``zkcoord run``. The timer replaces that schedule only after the job has missed a run.
 """
 
 from contextlib import suppress
@@ -273,9 +271,7 @@ def with_changed_schedule(
         slot = earlier
     assert slot.plan is not None, "a timer has a schedule"
     overdue_at = max(slot.plan.overdue_at, history.overdue_at() or 0.0)
-    # `is_fixed` marks the schedule as set on purpose. It is stored only for old releases, which otherwise let hosts
-    # with "hour" and with "day" share one job.
-    plan = replace(slot.plan, overdue_at=overdue_at, is_fixed=True)
+    plan = replace(slot.plan, overdue_at=overdue_at)
     # The caller has the job's lock, so an attempt that is still recorded as running has died.
     new_history = replace(history.with_running_as_died(), schedule=slot.schedule, plan=plan)
     return new_history, slot.name if is_done(slot) else None

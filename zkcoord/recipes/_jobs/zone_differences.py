@@ -99,7 +99,7 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
     - A moment that both readings plan counts for the clock that is ahead, whichever host runs it. So if the stored
       plan's host is ahead, the new plan keeps its offset, and expects the next run by its reading. Otherwise the host
       that is behind would add the end of its own window to a schedule such as "*/10 8-18 * * *".
-    - The stored name of the zone stays if other hosts would misread or refuse ours.
+    - The stored name of the zone stays if other hosts would misread ours.
     """
     plan = slot.plan
     if plan is None or history.plan is None or plan.slot != slot.name:
@@ -114,13 +114,9 @@ def plan_of_run(slot: Slot, history: JobHistory) -> SchedulePlan | None:
             next_at = plan.next_at + shift_s
             overdue_at = plan.overdue_at + shift_s
             plan = replace(plan, next_at=next_at, overdue_at=overdue_at, offset_s=other_timetable.offset_s)
-    # With a mounted /etc/localtime, these names differ. Such a host with zkcoord 1.5.4, which may still run this job,
-    # would refuse a plan that says "UTC" in place of its "Etc/UTC".
-    if (plan.zone, history.plan.zone) == ("UTC", "Etc/UTC"):
-        plan = replace(plan, zone="Etc/UTC")
     # Our zone has a name of UTC, but a mount has given it the offsets of the stored zone. Hosts without the mount would
     # take our name for UTC.
-    elif is_mounted_as(history.plan.zone, plan.zone):
+    if is_mounted_as(history.plan.zone, plan.zone):
         plan = replace(plan, zone=history.plan.zone)
     return plan
 
