@@ -36,6 +36,10 @@ FLOORS = {"CPU ms": 10, "added MB": 2, "requests": 10, "KB": 10}
 #: Bytes do not count for the worst ratio: whoever joins a queue reads it, and so each of many holders reads them all.
 _RANKED = ("CPU ms", "added MB", "requests")
 
+#: On shared cores, the CPU time of one measurement can be half as much again as that of the next. Noise only adds time,
+#: so the least of several rounds is closest to the true cost.
+_ROUNDS = 3
+
 #: Seconds after which a measurement fails.
 _LONGEST_S = 120
 
@@ -201,8 +205,10 @@ def ratios(usual, large):
 @click.option(
     "--store", "stores", multiple=True, type=click.Choice(STORES), help="Only this one; repeatable."
 )
-@click.option("--rounds", type=click.IntRange(1), default=1, help="Measure so often, and take the least.")
-@click.option("--quick", is_flag=True, help="Tiny sizes, to see that it works.")
+@click.option(
+    "--rounds", type=click.IntRange(1), default=_ROUNDS, help="Measure so often, and take the least."
+)
+@click.option("--quick", is_flag=True, help="Tiny sizes and one round, to see that it works.")
 def main(names, stores, rounds, quick):
     """
     Print each figure at both sizes, and their ratio. The exit code is 1 if the worst is above 13, or a row fails.
@@ -216,7 +222,7 @@ def main(names, stores, rounds, quick):
             raise click.BadParameter(f"no row is named {name}", param_hint="NAMES")
     click.echo(f"| what | store | sizes | {' | '.join(FLOORS)} |\n" + "|---" * (3 + len(FLOORS)) + "|")
     for store in (one for one in stores if any(_chosen(names or ["*"], one))):
-        for title, sizes, figures in sweep(store, names or ["*"], rounds, quick):
+        for title, sizes, figures in sweep(store, names or ["*"], 1 if quick else rounds, quick):
             if isinstance(figures, str):
                 click.echo(f"{title} failed on {store} at {sizes}: {figures}", err=True)
                 has_failed = True
