@@ -1,19 +1,20 @@
 """
 How much of its rate a `RateLimit` uses, and what a start costs: ``python -m tests.tools.bench.rates [ROW ...]``.
 
-A *row* is one load on one subject, such as ``redis/100x80``. All windows are one second long. Times are the callers',
-so a window can have a start too many, whose reply came late. The servers count the requests themselves, since a proxy
-would slow them down.
+A *row* is one load on one subject, such as ``redis/100x80``. Times are the callers', so a window can have a start too
+many, whose reply came late. The servers count the requests themselves, since a proxy would slow them down.
 """
 
 import asyncio
 import json
+import random
 import sys
 import threading
 import time
 from bisect import bisect_left
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from math import inf
@@ -32,7 +33,7 @@ from tests.support.servers.zookeeper import ZooKeeperServer, four_letter
 from tests.tools.bench.databases import url_of
 from tests.tools.bench.processes import JAVA_OPTIONS, RedisServer, Worker
 from tests.tools.bench.standbys import CountingPostgres
-from zkcoord.recipes import AsyncRateLimit, RateLimit
+from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Window
 
 
 class Size(NamedTuple):
@@ -40,10 +41,15 @@ class Size(NamedTuple):
     seconds: float  # for which their threads call
     tasks: int  # in a gather
     lone_starts: int
+    busy_tasks: int  # in the load "quota"
+    timeout_s: float  # for which the load "timeout" runs
+    settle_s: float  # for which the load "settle" runs
 
 
-FULL = Size(processes=8, seconds=6.0, tasks=1000, lone_starts=500)
-QUICK = Size(processes=2, seconds=1.5, tasks=250, lone_starts=20)
+FULL = Size(
+    processes=8, seconds=6.0, tasks=1000, lone_starts=500, busy_tasks=10_000, timeout_s=12, settle_s=20
+)
+QUICK = Size(processes=2, seconds=1.5, tasks=250, lone_starts=20, busy_tasks=250, timeout_s=1, settle_s=1)
 
 #: The loads in which threads call in a loop: the starts allowed a second, and the threads of each process.
 THREAD_LOADS = {"10x8": (10, 1), "10x80": (10, 10), "100x8": (100, 1), "100x80": (100, 10)}
@@ -54,7 +60,15 @@ GATHER_COUNT = 200
 #: The count of the load "lone", in which one caller always finds room.
 LONE_COUNT = 10_000
 
-LOADS = (*THREAD_LOADS, "lone", "gather")
+#: In the load "settle", the vendor allows this many tokens in a window of this length. A call really uses 1 to 5 units.
+TOKENS = 60_000
+TOKENS_PER_S = 5
+TOKEN_UNIT = 100
+
+#: The loads that need a refund, which the package `limits` does not have, and the processes of each.
+REFUND_LOADS = {"quota": 1, "timeout": 4, "settle": 4}
+
+LOADS = (*THREAD_LOADS, "lone", "gather", *REFUND_LOADS)
 
 
 # --- the worker processes
@@ -135,6 +149,57 @@ async def call_from_tasks(caller, path, tasks):
     return await asyncio.gather(*(call() for _ in range(tasks)))
 
 
+async def use_up_a_quota(path, tasks):
+    """Each task works for 1 ms after its start, so most of a crowd wakes late. The quota has no start to spare."""
+    limit = AsyncRateLimit(path, tasks, per=86_400)
+    starts = []
+
+    async def call():
+        with suppress(RateLimitError):
+            await limit.acquire(timeout=60)
+            starts.append(time.monotonic())
+            done_at = time.thread_time() + 0.001
+            while time.thread_time() < done_at:
+                pass
+
+    await asyncio.gather(*(call() for _ in range(tasks)))
+    return starts
+
+
+async def call_under_timeouts(path, seconds):
+    """Most waits are cancelled, since each is shorter than the time between two starts."""
+    limit = AsyncRateLimit(path, 1, per=0.5)
+    starts = []
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.4):
+                await limit.acquire()
+                starts.append(time.monotonic())
+    return starts
+
+
+async def call_and_settle(path, seconds):
+    """Return when each request has reached the vendor, with its real tokens."""
+    limit = AsyncRateLimit(path, 10_000, per=TOKENS_PER_S, also={"tokens": Window(TOKENS, per=TOKENS_PER_S)})
+    arrivals = []
+
+    async def call_in_a_loop():
+        while True:
+            tokens = TOKEN_UNIT * random.randint(1, 5)
+            start = await limit.acquire(weight={"tokens": 3 * tokens})
+            await asyncio.sleep(random.uniform(0, 0.02))  # the way to the vendor
+            arrivals.append((time.monotonic(), tokens))
+            await asyncio.sleep(0.1)  # the vendor's work
+            await start.settle(weight={"tokens": tokens})
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
+            for _ in range(10):
+                group.create_task(call_in_a_loop())
+    return arrivals
+
+
 def serve(subject, hosts):
     """Answer each line with the times of its starts. All processes share the monotonic clock."""
     caller = LimitsCaller(hosts) if subject == "limits" else ZkcoordCaller(hosts)
@@ -149,6 +214,12 @@ def serve(subject, hosts):
                     starts = call_alone(caller, path, int(calls))
                 case "gather", path, tasks:
                     starts = runner.run(call_from_tasks(caller, path, int(tasks)))
+                case "quota", path, tasks:
+                    starts = runner.run(use_up_a_quota(path, int(tasks)))
+                case "timeout", path, seconds:
+                    starts = runner.run(call_under_timeouts(path, float(seconds)))
+                case "settle", path, seconds:
+                    starts = runner.run(call_and_settle(path, float(seconds)))
             print(json.dumps([starts, 0]), flush=True)
 
 
@@ -203,6 +274,7 @@ class Figures(NamedTuple):
     share_of_rate: float | None = None
     worst_window: int | None = None
     smallest_share: float | None = None  # the starts of the process with the fewest, as a part of the mean
+    refusals: int | None = None
 
 
 def share_of_rate(starts, count, seconds):
@@ -222,13 +294,38 @@ def worst_window(starts):
     return max(bisect_left(starts, start + 1) - index for index, start in enumerate(starts))
 
 
-def measure_threads(load, workers, count_requests, size):
-    count, threads = THREAD_LOADS[load]
+def accepted_by_vendor(arrivals):
+    """Return the requests that a vendor with a sliding window accepts. `arrivals` are sorted times with tokens."""
+    accepted = []
+    window = deque()
+    for arrived_at, tokens in arrivals:
+        while window and window[0][0] <= arrived_at - TOKENS_PER_S:
+            window.popleft()
+        if tokens + sum(earlier_tokens for _, earlier_tokens in window) <= TOKENS:
+            window.append((arrived_at, tokens))
+            accepted.append((arrived_at, tokens))
+    return accepted
+
+
+def run_everywhere(workers, count_requests, *words):
+    """Give all workers a command at once. Return their answers, and how many requests the server got meanwhile."""
     requests_before = count_requests()
     for worker in workers:
-        worker.send("threads", f"/{load}", count, threads, size.seconds)
-    starts_by_process = [worker.answer() for worker in workers]
-    requests = count_requests() - requests_before
+        worker.send(*words)
+    answers = [worker.answer() for worker in workers]
+    return answers, count_requests() - requests_before
+
+
+def connect_loops(workers):
+    for worker in workers:
+        worker.ask("gather", "/warm-up", 1)
+
+
+def measure_threads(load, workers, count_requests, size):
+    count, threads = THREAD_LOADS[load]
+    starts_by_process, requests = run_everywhere(
+        workers, count_requests, "threads", f"/{load}", count, threads, size.seconds
+    )
     starts = sorted(start for own_starts in starts_by_process for start in own_starts)
     if not starts:
         return Figures(inf, share_of_rate=0.0)
@@ -248,7 +345,7 @@ def measure_lone(workers, count_requests, size):
 
 
 def measure_gather(workers, count_requests, size):
-    workers[0].ask("gather", "/warm-up", 1)  # the event loop connects
+    connect_loops(workers)
     requests_before = count_requests()
     began = time.monotonic()
     starts = sorted(workers[0].ask("gather", "/gather", size.tasks))
@@ -258,8 +355,40 @@ def measure_gather(workers, count_requests, size):
     )
 
 
+def measure_quota(workers, count_requests, size):
+    connect_loops(workers)
+    (starts,), requests = run_everywhere(workers, count_requests, "quota", "/quota", size.busy_tasks)
+    return Figures(requests / len(starts) if starts else inf, len(starts) / size.busy_tasks, len(starts))
+
+
+def measure_timeout(workers, count_requests, size):
+    connect_loops(workers)
+    seconds = size.timeout_s
+    starts_by_process, requests = run_everywhere(workers, count_requests, "timeout", "/timeout", seconds)
+    starts = sorted(start for own_starts in starts_by_process for start in own_starts)
+    return Figures(requests / len(starts) if starts else inf, share_of_rate(starts, 2, seconds))
+
+
+def measure_settle(workers, count_requests, size):
+    connect_loops(workers)
+    seconds = size.settle_s
+    arrivals_by_process, requests = run_everywhere(workers, count_requests, "settle", "/settle", seconds)
+    arrivals = sorted(arrival for own_arrivals in arrivals_by_process for arrival in own_arrivals)
+    accepted = accepted_by_vendor(arrivals)
+    # `share_of_rate` expects starts of one weight, and a window of length 1.
+    units = [
+        arrived_at / TOKENS_PER_S for arrived_at, tokens in accepted for _ in range(tokens // TOKEN_UNIT)
+    ]
+    return Figures(
+        requests / len(arrivals),
+        share_of_rate(units, TOKENS // TOKEN_UNIT, seconds / TOKENS_PER_S),
+        refusals=len(arrivals) - len(accepted),
+    )
+
+
 MEASURES = {load: partial(measure_threads, load) for load in THREAD_LOADS}
 MEASURES |= {"lone": measure_lone, "gather": measure_gather}
+MEASURES |= {"quota": measure_quota, "timeout": measure_timeout, "settle": measure_settle}
 
 
 def measure(subject, loads, size):
@@ -270,7 +399,7 @@ def measure(subject, loads, size):
         workers[0].ask("lone", "/warm-server", size.lone_starts)  # a new JVM is slow
         for load in loads:
             # Idle processes would add their heartbeats to the requests.
-            processes = size.processes if load in THREAD_LOADS else 1
+            processes = size.processes if load in THREAD_LOADS else REFUND_LOADS.get(load, 1)
             while len(workers) > processes:
                 workers.pop().close()
             while len(workers) < processes:
@@ -283,6 +412,8 @@ def percent(share):
 
 
 def is_selected(subject, load, patterns):
+    if subject == "limits" and load in REFUND_LOADS:
+        return False
     names = subject, load, f"{subject}/{load}"
     return any(fnmatchcase(name, pattern) for name in names for pattern in patterns)
 
@@ -297,12 +428,20 @@ def main(rows, quick):
     ROWS select subjects, loads or both, as in `limits gather 'redis/100x*'`. The load 100x80 allows 100 starts a second
     to 80 threads in eight processes; so do 10x8, 10x80 and 100x8 with their numbers. In gather, 1,000 tasks of one
     process share 200 a second. In lone, one caller always finds room.
+
+    Three loads need refunds, so limits has no rows for them. In quota, 10,000 tasks with 1 ms of work each share a
+    daily quota of 10,000; its worst window is how many have started. In timeout, four processes share two starts a
+    second, and asyncio.timeout ends each wait after 0.4 s. In settle, four processes estimate three times their real
+    tokens, and settle.
     """
     for pattern in rows:
         if not any(is_selected(subject, load, [pattern]) for subject in SERVERS for load in LOADS):
             raise click.UsageError(f"no row is named {pattern}")
-    click.echo("| row | % of the rate | requests a start | worst window | smallest share of a process, % |")
-    click.echo("|---|---|---|---|---|")
+    click.echo(
+        "| row | % of the rate | requests a start | worst window | smallest share of a process, %"
+        " | refused by the vendor |"
+    )
+    click.echo("|---|---|---|---|---|---|")
     for subject in SERVERS:
         loads = [load for load in LOADS if is_selected(subject, load, rows or ["*"])]
         if not loads:
@@ -314,6 +453,7 @@ def main(rows, quick):
                 f"{figures.requests_a_start:.2f}",
                 str(figures.worst_window or ""),
                 percent(figures.smallest_share),
+                "" if figures.refusals is None else str(figures.refusals),
             )
             click.echo(f"| {' | '.join(cells)} |")
 

@@ -131,11 +131,13 @@ def test_an_unknown_row_is_refused(module, row):
 @pytest.mark.system
 @pytest.mark.skipif("RedisLock" not in REDIS_LOCKS, reason="it starts an installed Redis")
 def test_rates_are_measured_for_the_chosen_rows():
-    done = CliRunner().invoke(rates.main, ["--quick", "redis/10x8", "redis/lone", "limits/gather"])
+    names = ["redis/10x8", "redis/lone", "redis/quota", "redis/timeout", "redis/settle", "limits/gather"]
+
+    done = CliRunner().invoke(rates.main, ["--quick", *names])
 
     assert 0 == done.exit_code, done.output
     found = [line.split(" | ") for line in done.output.splitlines()[2:]]
-    assert ["| redis/10x8", "| redis/lone", "| limits/gather"] == [cells[0] for cells in found]
+    assert [f"| {name}" for name in names] == [cells[0] for cells in found]
     assert all(float(cells[2]) > 0 for cells in found)  # requests
 
 
@@ -151,6 +153,13 @@ def test_rates_are_measured_for_the_chosen_rows():
 )
 def test_the_share_of_a_rate_flatters_no_run(starts, seconds, share):
     assert share == rates.share_of_rate(starts, 2, seconds)
+
+
+def test_the_vendor_of_the_rates_refuses_what_exceeds_its_window():
+    half = rates.TOKENS // 2
+    arrivals = [(0, half), (1, half), (2, 1), (rates.TOKENS_PER_S, half), (rates.TOKENS_PER_S + 0.5, 1)]
+
+    assert [0, 1, rates.TOKENS_PER_S] == [arrived_at for arrived_at, _ in rates.accepted_by_vendor(arrivals)]
 
 
 @pytest.mark.system
