@@ -448,11 +448,12 @@ RUNS = {
         "runs of the tests of kazoo and tooz, from PyPI, on zkcoord.compat and a real server",
     ),
     "task-queues": Run(
-        "tests/hosts/queues/real_workers.py tests/hosts/queues/unique_on_rabbitmq.py",
+        "tests/hosts/queues/real_workers.py tests/hosts/queues/unique_on_rabbitmq.py"
+        " tests/hosts/queues/rate_on_rabbitmq.py",
         "ZKCOORD_TASK_QUEUES",
         1,
         1,
-        "runs of jobs in Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI; unique tasks on RabbitMQ",
+        "runs of jobs in Celery, RQ, Dramatiq, Huey, arq and taskiq, from PyPI; Celery tasks on RabbitMQ",
     ),
     "hosts": Run(
         "tests/hosts/test_servers.py tests/hosts/test_profiler.py",
