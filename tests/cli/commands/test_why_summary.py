@@ -20,7 +20,7 @@ WHO = "nightly on node-1, pid 123"
 
 
 def link(*waits_for, step=1, met_at=None, is_certain=None, is_possible=False, nearby=(), **changes):
-    holder = replace(HOLDER, **{"path": "/a", "client": ALIVE, **changes})
+    holder = replace(HOLDER, **{"path": "/a", "client": ALIVE, "listens": True, **changes})
     return WaitLink(step, holder, waits_for, met_at, is_certain, is_possible, nearby)
 
 
@@ -51,7 +51,11 @@ CASES = {
         "and has a thread or task that waits for /b.",
         REVOKE,
     ),
-    "lease": ([link(client=LeaseClient(True, 1.0, 30.0, 29.0, 10.0))], "It is alive", BREAK),
+    "does not listen": ([link(listens=None)], "It is alive", BREAK),
+    "was asked already": ([link(raw=b'{"v":1,"revoked":{"host":"ops","pid":1}}')], "It is alive", BREAK),
+    "was asked by Curator": ([link(raw=b"__REVOKE__")], "It is alive", BREAK),
+    "lost, but still in its block": ([link(lost_since=NOW)], "Blocked by", BREAK),
+    "lease": ([link(client=LeaseClient(True, 1.0, 30.0, 29.0, 10.0), listens=None)], "It is alive", BREAK),
     "silent lease": (
         [link(client=LeaseClient(True, 19.0, 30.0, 11.0, 10.0))],
         "It has been silent for 19 s, and loses /a in 11 s, unless it recovers.",
