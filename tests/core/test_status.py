@@ -5,4 +5,5 @@ from zkcoord._core.status import LossReason, Status
 
 def test_words_that_users_compare_with():
     assert ["HELD", "UNCERTAIN", "LOST", "RELEASED"] == [str(value) for value in Status]
-    assert ["expired", "deadline", "deleted", "revoked", "max_hold", "closed"] == [str(r) for r in LossReason]
+    reasons = ["expired", "deadline", "deleted", "revoked", "max_hold", "max_check_interval", "closed"]
+    assert reasons == [str(reason) for reason in LossReason]

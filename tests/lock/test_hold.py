@@ -213,3 +213,69 @@ def test_delete_is_the_reason_only_before_the_deadline(session, clock, after_s, 
     session.serve()
 
     assert (reason, [hold]) == (hold.loss(), session.ends)
+
+
+# --- max_check_interval
+
+
+def test_checks_postpone_the_limit_up_to_max_hold(session, clock):
+    hold = session.hold(max_hold_s=5.0, max_check_interval_s=2.0)
+    limits = [hold.limit_at - START]
+    for seconds in (1.5, 1.0, 3.25, 4.5):  # the second is that of a thread which was overtaken
+        clock.now = START + seconds
+        hold.record_check()
+        limits.append(hold.limit_at - START)
+    clock.now = START + 5.0
+
+    assert ([2.0, 3.5, 3.5, 5.0, 5.0], LossReason.MAX_HOLD) == (limits, hold.loss())
+
+
+def test_late_check_revives_no_hold_even_if_nobody_has_noticed_the_loss(session, clock):
+    hold = session.hold(max_check_interval_s=2.0)
+    clock.now = START + 2.0
+
+    hold.record_check()
+
+    assert (LossReason.MAX_CHECK_INTERVAL, START + 2.0) == (hold.loss(), hold.limit_at)
+
+
+def test_check_does_not_postpone_the_end_of_a_lost_holds_retention(session, clock):
+    hold = session.hold(max_check_interval_s=2.0)
+    hold.lose(LossReason.DEADLINE)
+    clock.now = START + 1.0
+
+    hold.record_check()
+
+    assert START + 2.0 == hold.limit_at
+
+
+def test_check_that_moves_the_limit_first_wins_against_a_loss(session, clock, monkeypatch):
+    """One thread has read the old limit, and reads the clock only after the other's check."""
+    hold = session.hold(max_check_interval_s=2.0)
+
+    def now_after_the_check():
+        monkeypatch.setattr("zkcoord._lock.hold.now", clock)
+        clock.now = START + 1.5
+        hold.record_check()
+        clock.now = START + 2.5
+        return clock.now
+
+    monkeypatch.setattr("zkcoord._lock.hold.now", now_after_the_check)
+
+    assert (None, 1.0) == (hold.loss(), hold.remaining())
+
+
+def test_thread_that_finds_the_limit_passed_first_wins_against_a_check(session, clock, monkeypatch):
+    """The check has read the clock in time, and goes on just before the other thread marks the hold as lost."""
+    hold = session.hold(max_check_interval_s=2.0)
+    lose = hold.lose
+
+    def lose_after_the_check(reason):
+        clock.now = START + 1.5
+        hold.record_check()
+        lose(reason)
+
+    monkeypatch.setattr(hold, "lose", lose_after_the_check)
+    clock.now = START + 2.5
+
+    assert (LossReason.MAX_CHECK_INTERVAL, START + 2.0) == (hold.loss(), hold.limit_at)

@@ -56,3 +56,11 @@ def test_lost_holder_has_the_name_of_its_listing(zkcoord, make_client, zk, path,
 
     process = f"{printable(socket.gethostname())}:{os.getpid()}"
     assert (process if identifier == "empty" else f"{holder['label']} on {process}") == event["holder"]
+
+
+def test_history_and_log_give_the_reason_of_a_hung_holder(zkcoord, coordinator, path, caplog):
+    grant = ZkLock(path, client=coordinator, max_check_interval=0.01).acquire()
+
+    wait_until(lambda: "max_check_interval" in zkcoord("history", path, "-o", "table")[1])
+    wait_until(lambda: any("grant.lost" in line and "max_check_interval" in line for line in caplog.messages))
+    assert not grant.release()

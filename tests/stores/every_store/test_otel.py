@@ -105,15 +105,16 @@ def test_gauge_counts_the_tasks_that_the_store_does_not_see(anywhere, path, tele
 
 
 @pytest.mark.slow
-def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry):
-    grant = lock_at(anywhere, path, max_hold=0.05).acquire()
+@pytest.mark.parametrize("reason", ["max_hold", "max_check_interval"])
+def test_loss_is_an_error_of_the_hold(anywhere, path, telemetry, reason):
+    grant = lock_at(anywhere, path, **{reason: 0.05}).acquire()
     wait_until(lambda: telemetry.spans("zkcoord.hold"))
     grant.release()
 
     (hold,) = telemetry.spans("zkcoord.hold")
     (losses,) = (one for one in telemetry.points("zkcoord.losses") if one.value)
     assert not hold.status.is_ok
-    assert ({"zkcoord.reason": "max_hold"}, 1) == (dict(losses.attributes), losses.value)
+    assert ({"zkcoord.reason": reason}, 1) == (dict(losses.attributes), losses.value)
 
 
 @pytest.mark.slow

@@ -30,7 +30,7 @@ class Session:
         self.callbacks = CallbackExecutor("test")
         self.ends: list[Hold] = []
 
-    def hold(self, max_hold_s: float | None = None) -> Hold:
+    def hold(self, max_hold_s: float | None = None, max_check_interval_s: float | None = None) -> Hold:
         """Make a hold."""
         session: Any = self
         return Hold(
@@ -40,6 +40,7 @@ class Session:
             Acquired((MemberNode("/a", "x-lock-0000000001", 17, 7),), 0),
             max_hold_s,
             None,
+            max_check_interval_s=max_check_interval_s,
         )
 
     def explain_stall(self, hold):
