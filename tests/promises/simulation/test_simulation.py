@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.promises.simulation.assumptions import ASSUMPTIONS
+from tests.promises.simulation.simulated.draw import draw_stalling
 from tests.promises.simulation.simulated.plan import Plan
 from tests.promises.simulation.simulated.run import FEW, explain, fault_of, plan_of, run
 from tests.promises.simulation.simulated.tolerated import draw_silent_follower, draw_tolerated
@@ -40,9 +41,9 @@ def quiet() -> Iterator[None]:
     ("make", "count"),
     [
         pytest.param(make, count, marks=[pytest.mark.system] * (count > FEW))  # it starts processes then
-        for make, count in ((plan_of, COUNT), (draw_tolerated, COUNT // 4))
+        for make, count in ((plan_of, COUNT), (draw_tolerated, COUNT // 4), (draw_stalling, COUNT // 4))
     ],
-    ids=["any faults", "tolerated faults"],
+    ids=["any faults", "tolerated faults", "stalls and ended waits"],
 )
 def test_no_schedule_breaks_a_promise(make: Callable[[int], Plan], count: int) -> None:
     for _, failing in run(SEED, count, make):
@@ -108,6 +109,14 @@ def test_schedules_are_worth_playing() -> None:
     assert sum(world.grants for world in worlds) > 50
     assert sum("***" in "".join(world.log) for world in worlds) > 50
     assert sum("lost (deadline)" in "".join(world.log) for world in worlds) > 25
+
+
+@pytest.mark.slow
+def test_schedules_with_stalls_are_worth_playing() -> None:
+    logs = ["\n".join(play(draw_stalling(seed)).log) for seed in range(40)]
+
+    for event in ("lost (max_check_interval)", "releases", "has its until set"):
+        assert sum(event in log for log in logs) > 10
 
 
 @pytest.mark.slow

@@ -71,6 +71,26 @@ def draw(seed: int) -> Plan:
     )
 
 
+def draw_stalling(seed: int) -> Plan:
+    """Return a plan whose holders stall for about their ``max_check_interval``, and whose waits ``until=`` ends."""
+    plan = draw(seed)
+    random = Random(f"stalling {seed}")
+    rounds = tuple(tuple(_stalling(random, each, plan.timeout_s) for each in own) for own in plan.rounds)
+    return replace(plan, rounds=rounds)
+
+
+def _stalling(random: Random, what: Round, timeout_s: float) -> Round:
+    interval_s = random.uniform(0.02, 0.4) * timeout_s
+    stalls_s = tuple(
+        interval_s + random.choice((1e-5, 0.005, 0.5 * interval_s)) * random.uniform(-1, 0.5)
+        for _ in range(random.randint(0, 4))
+    )
+    # During one of the first requests, or at any time of a wait.
+    until_s = random.choice((None, random.uniform(0, 0.05), random.uniform(0, 1) * timeout_s))
+    hold_s = sum(stalls_s) + random.uniform(0, 2) * interval_s
+    return replace(what, hold_s=hold_s, max_check_interval_s=interval_s, stalls_s=stalls_s, until_s=until_s)
+
+
 def busy(plan: Plan) -> Plan:
     """The first client's session proves all the time that it lives, so that its proof is as new as can be."""
     hurry = Disturbance("hurry", 0, 0.1, 3 * plan.timeout_s)

@@ -22,6 +22,9 @@ class Round:
         hold_s: for how long it is held.
         then: "downgrade" a writer takes the read lock as well, half-way, and gives the write lock back; "upgrade" a
             reader tries to become the writer.
+        max_check_interval_s: the lock's option.
+        stalls_s: how long the holder stalls before each of its checks.
+        until_s: after how long the event of the acquire's ``until=`` is set; None = it has none.
     """
 
     pause_s: float
@@ -32,6 +35,9 @@ class Round:
     hold_s: float
     is_try: bool = False
     then: str = ""
+    max_check_interval_s: float | None = None
+    stalls_s: tuple[float, ...] = ()
+    until_s: float | None = None
 
 
 @dataclass(frozen=True)
@@ -130,6 +136,7 @@ def spec_of(what: Round) -> Spec:
         acl=None,
         sibling=None if sibling is None else rule_of(replace(what, side=sibling)).marker,
         more=tuple((path, rule_of(what)) for path in more),
+        max_check_interval_s=what.max_check_interval_s,
     )
 
 
