@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.recipes.rate_limit.conftest import records, used
+from tests.recipes.rate_limit.conftest import records, usage, used
 from tests.recipes.reservation.conftest import on
 from tests.support.waiting import PATIENCE_S, in_thread, wait_until
 from zkcoord import AcquireCancelledError, AcquireTimeoutError, ConfigError, Lock, QueueConflictError
@@ -15,12 +15,7 @@ from zkcoord._runtime import clock
 from zkcoord._runtime.deadline import Deadline
 from zkcoord._stores.choose import reservation_store_for
 from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Reservation, Window
-from zkcoord.recipes._rate_limit.usage import usage_of
 from zkcoord.recipes._reservation.places import new_start_holder
-
-
-def usage(path):
-    return usage_of(reservation_store_for(None, path).read_records("show", Deadline(None)))
 
 
 def test_a_full_window_refuses_and_says_for_how_long(make, path):

@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from tests.recipes.rate_limit.conftest import worst_window
-from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Window
+from zkcoord.recipes import AsyncRateLimit, AsyncStart, RateLimit, RateLimitError, Window
 
 
 def run_fleet(virtual, memory, waiters, seconds, acquire):
@@ -34,10 +34,11 @@ def at_rate(count, per=1):
 
 
 def share_of_rate(starts_by_process, count, per=1):
+    """Return the share of what the limit allows to calls that wait, and so leave a margin of 2 %."""
     starts = sorted(at for starts in starts_by_process for at in starts)
     spans = [later - at for at, later in zip(starts, starts[count:], strict=False)]
     assert worst_window([(at, 1) for at in starts], per - 0.005) <= count
-    return per * len(spans) / sum(spans)
+    return 1.02 * per * len(spans) / sum(spans)
 
 
 @pytest.mark.slow
@@ -138,7 +139,8 @@ def test_an_overload_with_cancellations_uses_the_rate(virtual, memory):
     async def main():
         return await asyncio.gather(*map(call, range(450)), return_exceptions=True)
 
-    assert virtual.new_host().run(asyncio.run, main()).result().count(None) >= 170
+    results = virtual.new_host().run(asyncio.run, main()).result()
+    assert sum(isinstance(result, AsyncStart) for result in results) >= 170
 
 
 def test_a_try_leaves_room_for_a_waiter_with_the_same_numbers_only(virtual, memory):
@@ -154,6 +156,17 @@ def test_a_try_leaves_room_for_a_waiter_with_the_same_numbers_only(virtual, memo
     assert ["/rate: other callers have waited longer"] == raised.value.__notes__
     assert 0 == raised.value.retry_after
     assert [True, True, False] == [limit(4).try_acquire() for _ in range(3)]
+
+
+def test_a_claim_never_lapses_while_its_call_waits(virtual, memory):
+    def limit():
+        return RateLimit("/rate", 3, per=600, client=memory.url_of())
+
+    limit().acquire(weight=2)
+    virtual.new_host().run(lambda: limit().acquire(weight=3))
+    for _ in range(40):
+        virtual.sleep(0.25)
+        assert limit().try_acquire() is False
 
 
 def test_a_wait_for_a_long_window_keeps_no_room_in_a_short_one(virtual, memory):

@@ -256,7 +256,7 @@ RUNS = {
         "ZKCOORD_RATE_SEEDS",
         500,
         1_000,
-        "seeds of a rate limit in virtual time, with late and lost writes, kills, sweeps and clock steps",
+        "seeds of a rate limit in virtual time, with refunds, late and lost writes, kills, sweeps and clock steps",
     ),
     "rate-soak": Run(
         "tests/recipes/rate_limit/test_soak.py",
