@@ -135,6 +135,16 @@ def test_a_lost_answer_uses_one_start(virtual, memory, step):
     assert [True, True, False] == [limit.try_acquire() for _ in range(3)]
 
 
+def test_a_lost_answer_to_the_creation_of_the_record_forgets_no_start(virtual, memory):
+    def let_another_start_and_hang_up():
+        start(virtual, memory).result()
+        hang_up()
+
+    memory.after = once("write", let_another_start_and_hang_up)
+
+    assert limit_of(memory).try_acquire() is False
+
+
 def test_a_slow_link_wastes_no_start(virtual, memory):
     memory.latency_s = 0.4
     limit = limit_of(memory, 5, per=12)

@@ -77,10 +77,12 @@ class LeaseReservationStore(LeaseStore):
             (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
         )
 
-    def add(self, grant: Grant, path: str, data: bytes, deadline: SharedDeadline) -> None:
+    def add(
+        self, grant: Grant, path: str, data: bytes, deadline: SharedDeadline, *, is_shared: bool = False
+    ) -> None:
         """Create a record, if the server finds that `grant` still holds the queue lock. Else raise `GrantLostError`."""
-        # The empty tuple says that no old records are to be deleted.
-        self.write(grant, {path: data}, (), deadline.remaining())
+        # After a lost reply, a repeated write would replace what others have stored meanwhile.
+        self.write(grant, {path: data}, old=(), timeout=deadline.remaining(), may_repeat=not is_shared)
 
     def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """

@@ -76,10 +76,12 @@ class AsyncLeaseReservationStore(AsyncLeaseStore):
             (path for path, record in snapshot.records.items() if record.version == first_place.version), ""
         )
 
-    async def add(self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline) -> None:
+    async def add(
+        self, grant: AsyncGrant, path: str, data: bytes, deadline: SharedDeadline, *, is_shared: bool = False
+    ) -> None:
         """Create a record, if the server finds that `grant` still holds the queue lock. Else raise `GrantLostError`."""
-        # The empty tuple says that no old records are to be deleted.
-        await self.write(grant, {path: data}, (), deadline.remaining())
+        # After a lost reply, a repeated write would replace what others have stored meanwhile.
+        await self.write(grant, {path: data}, old=(), timeout=deadline.remaining(), may_repeat=not is_shared)
 
     async def remove(self, path: str, expected: StoredRecord, deadline: SharedDeadline) -> int | None:
         """
