@@ -45,7 +45,7 @@ class Server:
     def plan(self, amendments):
         """Begin a round with these amendments. Return its snapshot and plan."""
         snapshot = Snapshot(self.records())
-        amendments.apply(snapshot, self.true_ms / 1000)
+        amendments.apply(snapshot, self.true_ms / 1000, self.true_ms / 1000)
         return snapshot, Plan(snapshot, "owner", None)
 
     def booking(self, snapshot, need, delay_ms):
@@ -267,9 +267,10 @@ class World:
             self._amendments[owner].add([Amendment(booking, window, change, 0, stored)])
 
     def _begin_round(self, owner):
+        asked_at = self._server.true_ms / 1000
         snapshot = Snapshot(self._server.records())
         self._pass_time()
-        self._amendments[owner].apply(snapshot, self._server.true_ms / 1000)
+        self._amendments[owner].apply(snapshot, asked_at, self._server.true_ms / 1000)
         plan = Plan(snapshot, owner, None)
         booked = []
         for _ in range(self._draw.randrange(3)):
