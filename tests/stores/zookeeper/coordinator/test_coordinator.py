@@ -69,6 +69,26 @@ def test_close_gives_everything_back(coordinator: Coordinator, zk: KazooClient, 
     wait_until(lambda: [] == coordinator_threads())
 
 
+def test_a_disconnect_is_logged_with_the_new_state(make_coordinator, proxy, caplog):
+    def states():
+        records = [record for record in caplog.records if record.name == "zkcoord.session"]
+        return [
+            record.zkcoord_fields.get("state") for record in records if "connected" in record.zkcoord_event
+        ]
+
+    caplog.set_level(logging.INFO, "zkcoord.session")
+    coordinator = make_coordinator(proxy.hosts)
+    coordinator.connect()
+    proxy.cut()
+    wait_until(lambda: 2 == len(states()))
+    proxy.restore()
+    wait_until(lambda: 3 == len(states()))
+    coordinator.close()
+    wait_until(lambda: 4 == len(states()))
+
+    assert ["SUSPENDED", "LOST"] == states()[1::2]
+
+
 @pytest.mark.timing
 def test_pending_acquires_end_at_once(
     coordinator: Coordinator, make_coordinator: MakeCoordinator, zk: KazooClient, path: str
