@@ -6,6 +6,7 @@ import logging
 from pathlib import Path
 
 import pytest
+import structlog
 
 import zkcoord
 from tests.support.waiting import PATIENCE_S
@@ -80,3 +81,16 @@ def test_the_manuals_formatter_for_structlog_writes_fields_as_keys(coordinator, 
             "attempts": 1,
         }
     ] == [json.loads(formatter.format(record)) for record in caplog.records]
+
+
+def test_the_processor_keeps_a_records_formatted_text_and_leaves_other_entries_alone():
+    formatter = structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=[zkcoord.add_log_fields], processor=structlog.processors.JSONRenderer()
+    )
+    foreign = {"msg": "%s has %d", "args": ("/a", 3)}
+    ours = foreign | {"zkcoord_event": "a.b", "zkcoord_fields": {"path": "/a"}}
+
+    assert [{"event": "/a has 3"}, {"event": "a.b", "message": "/a has 3", "path": "/a"}] == [
+        json.loads(formatter.format(logging.makeLogRecord(fields))) for fields in (foreign, ours)
+    ]
+    assert {"event": "order.late"} == zkcoord.add_log_fields(None, "info", {"event": "order.late"})
