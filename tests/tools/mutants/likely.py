@@ -389,6 +389,10 @@ def likely(mutant: Mutant) -> list[str]:
         return ["tests/recipes/reservation/test_first_place.py", "-k", "redis"]
     if mutant.name.startswith("late imports: "):
         return ["tests/runtime/test_late_imports.py"]
+    if mutant.name == "background: proclaim counts as progress":
+        return ["tests/stores/every_store/test_background.py", "-k", "proclaim"]
+    if mutant.name.startswith("background: "):
+        return ["tests/recipes/test_background.py"]
     if mutant.name.startswith("offers: "):
         return ["tests/recipes/partitioner/test_offers.py"]
     if mutant.name.startswith("groups: "):
