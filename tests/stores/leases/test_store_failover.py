@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -129,5 +130,8 @@ def test_comparison_finds_no_holder_of_ours_that_is_not_told() -> None:
     assert {"notified on resume"} == set(ours.values())
     assert all("before handover" in found["partitioned"][name] for name in ours)
     if limit_s:
+        for name in ours:
+            assert "stays held" == found["hung"][name]
+            assert re.fullmatch(r"free after \S+ s, notified", found["hung, with signs of life"][name])
         assert not any("two holders" in found["busy process"][name] for name in ours), found["busy process"]
         assert "ZkLock" not in ours or "stays held" == found["frozen server"]["ZkLock"]

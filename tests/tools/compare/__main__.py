@@ -23,14 +23,16 @@ from tests.support.servers.ensemble import Ensemble
 from tests.support.servers.zookeeper import NoZooKeeperError, ZooKeeperServer
 from tests.tools.compare import faults
 from tests.tools.compare.faults import Servers, clock_variables, clocked, make_clock, step
+from tests.tools.compare.hung import hung
 from tests.tools.compare.ordinary import ORDINARY
 from tests.tools.compare.subjects import LEASE_S, SUBJECTS, OursOnMariaDb, postgres
 
-FAULTS = {**faults.FAULTS, **ORDINARY}
+FAULTS = {**faults.FAULTS, "hung": hung, **ORDINARY}
 
 #: The columns of each table.
 TABLES = (
     ("partitioned", "paused", "late write"),
+    ("hung", "hung, with signs of life"),
     ("killed", "clock jump", "failover"),
     ("pgbouncer", "busy process", "frozen server"),
 )

@@ -39,8 +39,8 @@ class Servers:
 class Holder:
     """A process that holds a subject's lock; see `tests.tools.compare.subjects`."""
 
-    def __init__(self, name: str, port: int, lock: str, database: int, *more: str) -> None:
-        command = [sys.executable, "-m", "tests.tools.compare.subjects", name, str(port), lock, str(database)]
+    def __init__(self, program: str, name: str, port: int, lock: str, database: int, *more: str) -> None:
+        command = [sys.executable, "-m", program, name, str(port), lock, str(database)]
         self.process = subprocess.Popen(
             [*command, *more],
             stdin=subprocess.PIPE,
@@ -73,8 +73,15 @@ class Holder:
 
 
 @contextlib.contextmanager
-def holding(name: str, port: int, lock: str, servers: Servers, *more: str) -> Iterator[Holder]:
-    holder = Holder(name, port, lock, servers.database.port if servers.database else 0, *more)
+def holding(
+    name: str,
+    port: int,
+    lock: str,
+    servers: Servers,
+    *more: str,
+    program: str = "tests.tools.compare.subjects",
+) -> Iterator[Holder]:
+    holder = Holder(program, name, port, lock, servers.database.port if servers.database else 0, *more)
     try:
         yield holder
     finally:

@@ -38,6 +38,9 @@ class Subject:
     """One lock library on a server at a port of the loopback interface."""
 
     store = "redis"
+    #: Whether the lock can be set up to end when `show_life` is no longer called, and whether `acquire` is to do that.
+    takes_signs_of_life = False
+    needs_signs_of_life = False
 
     def __init__(self, port: int, lease_s: float = LEASE_S, hosts: str = "") -> None:
         self.port = port
@@ -58,6 +61,10 @@ class Subject:
         body()
         self.release()
 
+    def show_life(self) -> None:
+        """Keep the lock for another lease."""
+        raise NotImplementedError
+
     def believes(self) -> bool:
         """Whether the library says, without asking the server, that the lock is held."""
         return True
@@ -68,6 +75,8 @@ class Subject:
 
 
 class RedisPy(Subject):
+    takes_signs_of_life = True
+
     def acquire(self, name: str) -> int:
         import redis
 
@@ -75,32 +84,49 @@ class RedisPy(Subject):
         self.held.acquire()
         return 0
 
+    def show_life(self) -> None:
+        self.held.reacquire()
+
 
 class PythonRedisLock(Subject):
+    takes_signs_of_life = True
+
     def acquire(self, name: str) -> int:
         import redis
         import redis_lock
 
         self.held = redis_lock.Lock(
-            redis.Redis(port=self.port), name, expire=int(self.lease_s), auto_renewal=True
+            redis.Redis(port=self.port),
+            name,
+            expire=int(self.lease_s),
+            auto_renewal=not self.needs_signs_of_life,
         )
         self.held.acquire()
         return 0
+
+    def show_life(self) -> None:
+        self.held.extend()
 
 
 class Pottery(Subject):
     """Its port is a string with three of them."""
 
     store = "redlock"
+    takes_signs_of_life = True
 
     def acquire(self, name: str) -> int:
         import pottery
         import redis
 
         masters = {redis.Redis(port=int(port)) for port in str(self.port).split()}
-        self.held = pottery.Redlock(key=name, masters=masters, auto_release_time=self.lease_s)
+        self.held = pottery.Redlock(
+            key=name, masters=masters, auto_release_time=self.lease_s, num_extensions=1000
+        )
         self.held.acquire()
         return 0
+
+    def show_life(self) -> None:
+        self.held.extend()
 
 
 class Portalocker(Subject):
@@ -132,28 +158,40 @@ class CheckingPortalocker(Portalocker):
 
 class Advisory(Subject):
     store = "postgres"
+    takes_signs_of_life = True
 
     def acquire(self, name: str) -> int:
         self.held = postgres(self.port, autocommit=True, prepare_threshold=None)
         self.name = name
+        if self.needs_signs_of_life:
+            self.held.execute(f"SET idle_session_timeout = '{self.lease_s}s'")
         self.held.execute("SELECT pg_advisory_lock(hashtext(%s))", [name])
         return 0
 
     def release(self) -> object:
         return self.held.execute("SELECT pg_advisory_unlock(hashtext(%s))", [self.name]).fetchone()[0]
 
+    def show_life(self) -> None:
+        self.held.execute("SELECT 1")
+
 
 class TransactionAdvisory(Subject):
     store = "postgres"
+    takes_signs_of_life = True
 
     def acquire(self, name: str) -> int:
         self.held = postgres(self.port, prepare_threshold=None)
+        if self.needs_signs_of_life:
+            self.held.execute(f"SET idle_in_transaction_session_timeout = '{self.lease_s}s'")
         self.held.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [f"transaction-{name}"])
         return 0
 
     def release(self) -> object:
         self.held.commit()
         return True
+
+    def show_life(self) -> None:
+        self.held.execute("SELECT 1")
 
 
 class Kazoo(Subject):
@@ -200,10 +238,15 @@ class SendingKazoo(ListeningKazoo):
 
 
 class Ours(Subject):
+    takes_signs_of_life = True
+
+    def options(self) -> dict[str, Any]:
+        return {"max_check_interval": self.lease_s} if self.needs_signs_of_life else {}
+
     def lock(self, name: str) -> Any:
         from zkcoord import RedisLock
 
-        return RedisLock(name, client=f"redis://127.0.0.1:{self.port}", lease=self.lease_s)
+        return RedisLock(name, client=f"redis://127.0.0.1:{self.port}", lease=self.lease_s, **self.options())
 
     def acquire(self, name: str) -> int:
         self.held = self.lock(name).acquire()
@@ -216,6 +259,9 @@ class Ours(Subject):
     def believes(self) -> bool:
         return bool(self.held.remaining() > 0)
 
+    def show_life(self) -> None:
+        self.held.check()
+
 
 class Redlock(Ours):
     """Its port is a text with three of them."""
@@ -226,7 +272,7 @@ class Redlock(Ours):
         from zkcoord import RedisLock
 
         urls = [f"redis://127.0.0.1:{port}" for port in str(self.port).split()]
-        return RedisLock(name, client=urls, lease=self.lease_s)
+        return RedisLock(name, client=urls, lease=self.lease_s, **self.options())
 
 
 class OursOnSql(Ours):
@@ -238,7 +284,12 @@ class OursOnSql(Ours):
     def lock(self, name: str) -> Any:
         from zkcoord import SqlLock
 
-        return SqlLock(name, client=Apart(postgres, self.port, prepare_threshold=None), lease=self.lease_s)
+        return SqlLock(
+            name,
+            client=Apart(postgres, self.port, prepare_threshold=None),
+            lease=self.lease_s,
+            **self.options(),
+        )
 
 
 class OursOnMariaDb(OursOnSql):
@@ -252,7 +303,7 @@ class OursOnMariaDb(OursOnSql):
     def lock(self, name: str) -> Any:
         from zkcoord import SqlLock
 
-        return SqlLock(name, client=self.connect, lease=self.lease_s)
+        return SqlLock(name, client=self.connect, lease=self.lease_s, **self.options())
 
 
 class UntilCommit(OursOnSql):
@@ -292,7 +343,9 @@ class OursOnZooKeeper(Ours):
     def lock(self, name: str) -> Any:
         from zkcoord import Coordinator, ZkLock
 
-        return ZkLock(name, client=Coordinator(hosts=self.hosts, session_timeout=self.lease_s))
+        return ZkLock(
+            name, client=Coordinator(hosts=self.hosts, session_timeout=self.lease_s), **self.options()
+        )
 
 
 SUBJECTS: dict[str, type[Subject]] = {
