@@ -30,6 +30,7 @@ async def call(method, path, **params):
 async def relay_events(term):
     """The upstream allows one consumer of its events, so only the leader polls."""
     while not await term.lost.wait(0.2):
+        term.check()
         await call("POST", "/events/poll", token=term.token)
 
 
@@ -40,14 +41,10 @@ async def report_usage(slot):
 
 @asynccontextmanager
 async def lifespan(app):
-    election = AsyncLeaderElection("/gateway/relay")
-    async with upstream, AsyncScheduler(report_usage):
-        campaign = asyncio.create_task(election.run(relay_events))
-        try:
-            yield
-        finally:
-            await election.stop()
-            await campaign
+    # The interval is above the timeout of a call, so only a leader that hangs is replaced.
+    election = AsyncLeaderElection("/gateway/relay", max_check_interval=120)
+    async with upstream, AsyncScheduler(report_usage), election.running(relay_events):
+        yield
 
 
 app = FastAPI(lifespan=lifespan)
