@@ -26,8 +26,18 @@ from tests.support.faults.sessions import Background
 from tests.support.faults.strikes import Strike, is_entering, moment
 from tests.support.faults.unguarded import is_unguarded
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import Coordinator, ZkLock, ZkMultiLock, ZkReadWriteLock, hold_until_commit, locked
+from zkcoord import (
+    AcquireCancelledError,
+    Coordinator,
+    GrantLostError,
+    ZkLock,
+    ZkMultiLock,
+    ZkReadWriteLock,
+    hold_until_commit,
+    locked,
+)
 from zkcoord._lock.lock import BaseLock
+from zkcoord._runtime import shared_worker
 from zkcoord._stores.zookeeper.kazoo.handler import OwnedClientHandler
 from zkcoord.server import EmbeddedServer
 
@@ -140,6 +150,44 @@ def enter_again(lock: BaseLock) -> None:
         pass
 
 
+def check(lock: BaseLock) -> None:
+    with lock as grant:
+        grant.check(min_remaining=0.001)
+
+
+def hang(lock: BaseLock) -> None:
+    """Find the limit passed, which this thread then acts on."""
+    with suppress(GrantLostError), lock as grant:
+        grant._hold.limit_at = 0.0
+        grant.check()
+
+
+def enter_until(lock: BaseLock) -> None:
+    with lock.acquire(until=threading.Event()):
+        pass
+
+
+class SetOnceWatched:
+    """An event that is set as soon as its acquire has joined the watcher."""
+
+    def is_set(self) -> bool:
+        return any(call.event is self and not call.is_finished for call in watched_calls())
+
+
+def watched_calls() -> list[Any]:
+    workers = [worker for key, worker in list(shared_worker._workers.items()) if key[2] == "until"]
+    return [call for worker in workers if not worker.has_ended for call in list(worker._calls)]
+
+
+def end_by_until(lock: BaseLock) -> None:
+    with suppress(AcquireCancelledError), lock.acquire(until=SetOnceWatched()):
+        pass
+
+
+def with_interval(coordinator: Coordinator, path: str) -> BaseLock:
+    return ZkLock(path, client=coordinator, timeout=5.0, max_check_interval=60.0)
+
+
 def lingering(coordinator: Coordinator, path: str) -> BaseLock:
     return ZkLock(path, client=coordinator, timeout=5.0, linger=0.3)
 
@@ -181,6 +229,10 @@ CASES = {
     "commit": (plain, commit),
     "lingering": (lingering, enter_again),
     "client": (plain, read),
+    "checked": (with_interval, check),
+    "hung": (with_interval, hang),
+    "until": (plain, enter_until),
+    "ended by until": (plain, end_by_until),
 }
 
 
@@ -230,6 +282,8 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
 ) -> None:
     # Told of what struck a callback of `weakref`. In pytest's own one, the second interrupt could strike.
     monkeypatch.setattr(sys, "unraisablehook", deque(maxlen=0).append)
+    if name == "ended by until":
+        monkeypatch.setattr("zkcoord._lock.until.POLL_S", 0.0)  # so that each acquire joins the watcher
     lock_on, body = CASES[name]
     root = f"/interrupts/{coordinator.session_id}"
     ends = ("/a", "/b") if name == "multi" else ("",)
@@ -246,6 +300,7 @@ def test_ctrl_c_at_each_moment_leaves_nothing(
     with suppress(AssertionError):
         wait_until(lambda: not left_behind(coordinator, zk, struck), timeout=5.0)
     assert {} == left_behind(coordinator, zk, struck)
+    wait_until(lambda: not watched_calls())
 
 
 def test_ctrl_c_while_waiting_for_the_client_does_not_stop_its_thread() -> None:
