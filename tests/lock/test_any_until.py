@@ -1,6 +1,8 @@
 """``acquire(until=…)`` on every store, for threads and asyncio: it ends that one wait, and leaves nothing."""
 
 import asyncio
+import re
+import sys
 import threading
 
 import pytest
@@ -174,6 +176,21 @@ def test_wrong_event_is_refused_before_any_request(front, name, monkeypatch):
     for wrong in (5.0, True, False, "stop", threading.Event, lambda: True, threading.Event().is_set):
         with pytest.raises(ConfigError, match="until must be an event"):
             lock.acquire(until=wrong)
+
+
+@pytest.mark.fronts("threads")
+@on_main_stores
+def test_lock_without_the_options_runs_none_of_their_code(place):
+    called = set()
+    sys.setprofile(lambda frame, *_: called.add(f"{frame.f_globals['__name__']}:{frame.f_code.co_name}"))
+    try:
+        with place.lock().acquire() as grant:
+            grant.check()
+    finally:
+        sys.setprofile(None)
+
+    assert "zkcoord._lock.grant:check" in called
+    assert [] == [name for name in called if re.search(r"_lock\.until:|:_acquire_until|:record_check", name)]
 
 
 @pytest.mark.fronts("threads")

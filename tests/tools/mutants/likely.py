@@ -5,6 +5,10 @@ from pathlib import Path
 from tests.tools.mirror import ROOT, WITH_LEASES, mirror
 from tests.tools.mutants.faults import Mutant
 
+_INTERVAL = "tests/lock/test_any_check_interval.py"
+_UNTIL = "tests/lock/test_any_until.py"
+_HOLD = "tests/lock/test_hold.py"
+_HUNG = "tests/stores/leases/test_hung_holders_and_ended_waits.py"
 _SERVICE = "tests/stores/zookeeper/session/test_service.py"
 _OWN_NODE = "tests/stores/zookeeper/session/faults/test_own_node.py"
 _LINGER = "tests/stores/zookeeper/locks/test_linger.py"
@@ -48,6 +52,24 @@ ELSEWHERE = {
     "round trips: the guesses are unbounded": (_EXPECTED_RECORDS, "ten_thousand"),
     "round trips: why misses the semaphores on Redis": (_CONTENDED, "redis"),
     "round trips: why misses a semaphore with a hashed name": (_CONTENDED, "sqlite"),
+    "interval: a late check revives the hold": (_HOLD, "late_check"),
+    "interval: a check moves the limit back": (_HOLD, "postpone"),
+    "interval: checks outlast max_hold": (_HOLD, "postpone"),
+    "interval: a loss ignores the check before it": (_HOLD, "wins"),
+    "interval: a check ignores the loss before it": (_HOLD, "wins"),
+    "interval: a released grant shows progress": (_INTERVAL, "unreleased and memory"),
+    "interval: a commit shows progress": (_INTERVAL, "commits"),
+    "interval: a lingering hold is entered without the limit": (_INTERVAL, "lingering"),
+    "interval: a lease stays urgent": (_HUNG, "urgent"),
+    "interval: every pickle has the field": (_INTERVAL, "pickle"),
+    "until: a late grant is returned": (_UNTIL, "between_two_polls and embedded"),
+    "until: the acquire is stopped again and again": ("tests/lock/test_until.py", "one_stop"),
+    "until: a second acquire is not stopped": (_UNTIL, "second_acquire"),
+    "until: a finished call is watched for ever": ("tests/lock/test_until.py", "drops"),
+    "why: revoke is advised to a holder that does not listen": (
+        "tests/cli/commands/test_why_summary.py",
+        "each_cause",
+    ),
     "a dead waiter's place outlasts its lease": (_LOCAL_QUEUE, "many_paths"),
     "all waiters for a locked row take a thread": ("tests/stores/leases/test_blocked_paths.py", "at_once"),
     "an abandoned acquire is sent after its slow connect": (_LATE, "random"),
