@@ -54,7 +54,7 @@ from tests.support.faults.link import Link
 
 link = Link(int(os.environ["ZKCOORD_HOSTS"].rpartition(":")[2])).__enter__()
 start = RateLimit(path, 1000, per=600, client=f"redis://127.0.0.1:{link.port}").acquire(weight=400)
-link.stall(answers=False)
+link.black_hole()
 start.settle(weight=10)
 """
 
