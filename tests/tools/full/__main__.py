@@ -252,7 +252,7 @@ RUNS = {
         "kills, pauses, lost answers and restarts under a reservation, on an ensemble, Redis and PostgreSQL",
     ),
     "rate-faults": Run(
-        "tests/recipes/rate_limit/test_random_faults.py",
+        "tests/recipes/rate_limit/test_random_faults.py tests/recipes/rate_limit/test_amendments.py",
         "ZKCOORD_RATE_SEEDS",
         500,
         1_000,

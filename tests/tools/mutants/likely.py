@@ -24,6 +24,10 @@ _DJANGO = "tests/stores/sql/test_django_keeping.py"
 _PLACES = "tests/recipes/reservation/test_places.py"
 _PLACES_IN_ATOMIC = "tests/recipes/reservation/test_in_atomic.py"
 _RATE_FAULTS = "tests/recipes/rate_limit/test_random_faults.py"
+_RATE_AMEND = "tests/recipes/rate_limit/test_amendments.py"
+_RATE_MARGIN = "tests/recipes/rate_limit/test_margin.py"
+_RATE_REFUNDS = "tests/recipes/rate_limit/test_refunds.py"
+_RATE_SETTLE = "tests/recipes/rate_limit/test_settle.py"
 _RATE_TURNS = "tests/recipes/rate_limit/test_turns.py"
 _RATE_IN_TIME = "tests/recipes/rate_limit/test_in_virtual_time.py"
 _PLACES_IN_TIME = "tests/recipes/reservation/test_in_virtual_time.py"
@@ -253,12 +257,34 @@ ELSEWHERE = {
     "rate: starts are booked far ahead": (_RATE_IN_TIME, "pause_stops"),
     "rate: slow planning moves only some starts": (_RATE_FAULTS, "merged_rows"),
     "rate: a late call starts all the same": (_RATE_IN_TIME, "frozen_host"),
-    "rate: a cancelled call wastes its booking": (_RATE_TURNS, "overload"),
+    "rate: a cancelled call wastes its booking": (_RATE_REFUNDS, "daily_quota"),
     "rate: a timeout needs no new round": (_RATE_IN_TIME, "hopeless"),
     "rate: a slow writer never requests quiet": (_RATE_TURNS, "far_host"),
     "rate: a late call wastes its start": (_RATE_IN_TIME, "waits_at_the_server"),
     "rate: a late reply gives a stale start": (_RATE_IN_TIME, "stale_start"),
     "rate: an outage ends a wait": (_RATE_IN_TIME, "outlasts"),
+    "rate: a refund comes out of the oldest rows": (_RATE_AMEND, "own_row"),
+    "rate: a refund outlives its start": (_RATE_AMEND, "either_clock"),
+    "rate: a refund trusts the server's clock": (_RATE_AMEND, "either_clock"),
+    "rate: a refund trusts the host's clock": (_RATE_AMEND, "either_clock"),
+    "rate: a refund outlives its record": (_RATE_AMEND, "deleted_record"),
+    "rate: a receipt is ignored": (_RATE_AMEND, "counts_once"),
+    "rate: a missing receipt is a proof": (_RATE_AMEND, "counts_once"),
+    "rate: a retry has a new receipt": (_RATE_AMEND, "late_write"),
+    "rate: a surcharge counts from a slow read": (_RATE_REFUNDS, "slow_read"),
+    "rate: a start is settled down twice": (_RATE_SETTLE, "down_once and memory"),
+    "rate: a surcharge does not wait": (_RATE_REFUNDS, "outage"),
+    "rate: a late crowd is booked at once again": (_RATE_REFUNDS, "batches"),
+    "rate: a claim is not withdrawn": (_RATE_REFUNDS, "withdrawn"),
+    "rate: a cancelled writer stores nothing": (_RATE_REFUNDS, "asyncio_run"),
+    "rate: the record's creation is repeated": (_RATE_IN_TIME, "creation"),
+    "rate: nobody looks for a withdrawn claim": (_RATE_REFUNDS, "withdrawn"),
+    "rate: a weight of 0 passes an overdrawn window": (_RATE_REFUNDS, "weight_of_0"),
+    "rate: a weight of 0 waits behind claims": (_RATE_REFUNDS, "weight_of_0"),
+    "rate: the margin outlasts a timeout": (_RATE_MARGIN, "yields"),
+    "rate: a try takes the room of the margin": (_RATE_MARGIN, "takes_no_room"),
+    "rate: no start moves to a longer window": (_RATE_MARGIN, "long_window"),
+    "rate: moved starts merge with new ones": (_RATE_MARGIN, "moved_on"),
     "rate: each pause has a record": (_RATE_IN_TIME, "burst_of_pauses"),
     "rate: an event is polled for each call": (_RATE_IN_TIME, "each_poll"),
     "rate: why advises unreserve": ("tests/recipes/rate_limit/test_commands.py", "each_window and redis"),
