@@ -18,6 +18,7 @@ from tests.tools.bench import (
     databases,
     giving_up,
     listings,
+    lock_options,
     loops,
     permits,
     redis_threads,
@@ -37,6 +38,7 @@ from tests.tools.bench.revisions import beside, cases_against
 CASES = general.CASES | stores.CASES | permits.CASES | timers.CASES | usage.CASES | listings.CASES
 CASES |= bursts.CASES | loops.CASES | databases.CASES | giving_up.CASES | batches.CASES | claimers.CASES
 CASES |= redis_threads.CASES | reservations.CASES | unique_tasks.CASES | {"work-queue": work_queues.RATE}
+CASES |= lock_options.CASES
 
 #: The cases that have a figure in docs/concepts/performance.md. By default, each takes at least five turns.
 PAGE = (

@@ -57,6 +57,16 @@ def test_a_moment_of_it_gives_figures_for_everybody(tmp_path: Path) -> None:
     [
         ("batch", {"zkcoord, 5", "zkcoord, 50"}, {"CPU ms each", "KB each", "skipped", "failed"}),
         ("claimers", {"zkcoord, 4 claimers", "zkcoord, 64 claimers"}, {"CPU ms an item"}),
+        ("check", {"without an interval", "with an interval"}, {"CPU ns"}),
+        (
+            "until",
+            {
+                f"{front}, {events}"
+                for front in ("tasks", "threads")
+                for events in ("without until", "one event", "an event each")
+            },
+            {"% of a core"},
+        ),
         ("commands", {"zkcoord"}, {"--help, ms", "run, ms"}),
         pytest.param(
             "reserve-zookeeper",
