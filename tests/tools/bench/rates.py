@@ -47,7 +47,7 @@ class Size(NamedTuple):
 
 
 FULL = Size(
-    processes=8, seconds=6.0, tasks=1000, lone_starts=500, busy_tasks=10_000, timeout_s=12, settle_s=20
+    processes=8, seconds=6.0, tasks=1000, lone_starts=500, busy_tasks=10_000, timeout_s=12, settle_s=45
 )
 QUICK = Size(processes=2, seconds=1.5, tasks=250, lone_starts=20, busy_tasks=250, timeout_s=1, settle_s=1)
 
@@ -61,8 +61,9 @@ GATHER_COUNT = 200
 LONE_COUNT = 10_000
 
 #: In the load "settle", the vendor allows this many tokens in a window of this length. A call really uses 1 to 5 units.
+#: Vendors count by the minute. A shorter window saves time and is harder, since each estimate blocks a larger part.
 TOKENS = 60_000
-TOKENS_PER_S = 5
+TOKEN_WINDOW_S = 15
 TOKEN_UNIT = 100
 
 #: The loads that need a refund, which the package `limits` does not have, and the processes of each.
@@ -181,7 +182,9 @@ async def call_under_timeouts(path, seconds):
 
 async def call_and_settle(path, seconds):
     """Return when each request has reached the vendor, with its real tokens."""
-    limit = AsyncRateLimit(path, 10_000, per=TOKENS_PER_S, also={"tokens": Window(TOKENS, per=TOKENS_PER_S)})
+    limit = AsyncRateLimit(
+        path, 10_000, per=TOKEN_WINDOW_S, also={"tokens": Window(TOKENS, per=TOKEN_WINDOW_S)}
+    )
     arrivals = []
 
     async def call_in_a_loop():
@@ -299,7 +302,7 @@ def accepted_by_vendor(arrivals):
     accepted = []
     window = deque()
     for arrived_at, tokens in arrivals:
-        while window and window[0][0] <= arrived_at - TOKENS_PER_S:
+        while window and window[0][0] <= arrived_at - TOKEN_WINDOW_S:
             window.popleft()
         if tokens + sum(earlier_tokens for _, earlier_tokens in window) <= TOKENS:
             window.append((arrived_at, tokens))
@@ -377,11 +380,11 @@ def measure_settle(workers, count_requests, size):
     accepted = accepted_by_vendor(arrivals)
     # `share_of_rate` expects starts of one weight, and a window of length 1.
     units = [
-        arrived_at / TOKENS_PER_S for arrived_at, tokens in accepted for _ in range(tokens // TOKEN_UNIT)
+        arrived_at / TOKEN_WINDOW_S for arrived_at, tokens in accepted for _ in range(tokens // TOKEN_UNIT)
     ]
     return Figures(
         requests / len(arrivals),
-        share_of_rate(units, TOKENS // TOKEN_UNIT, seconds / TOKENS_PER_S),
+        share_of_rate(units, TOKENS // TOKEN_UNIT, seconds / TOKEN_WINDOW_S),
         refusals=len(arrivals) - len(accepted),
     )
 

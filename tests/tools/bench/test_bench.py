@@ -167,9 +167,11 @@ def test_the_share_of_a_rate_flatters_no_run(starts, seconds, share):
 
 def test_the_vendor_of_the_rates_refuses_what_exceeds_its_window():
     half = rates.TOKENS // 2
-    arrivals = [(0, half), (1, half), (2, 1), (rates.TOKENS_PER_S, half), (rates.TOKENS_PER_S + 0.5, 1)]
+    arrivals = [(0, half), (1, half), (2, 1), (rates.TOKEN_WINDOW_S, half), (rates.TOKEN_WINDOW_S + 0.5, 1)]
 
-    assert [0, 1, rates.TOKENS_PER_S] == [arrived_at for arrived_at, _ in rates.accepted_by_vendor(arrivals)]
+    assert [0, 1, rates.TOKEN_WINDOW_S] == [
+        arrived_at for arrived_at, _ in rates.accepted_by_vendor(arrivals)
+    ]
 
 
 @pytest.mark.system
