@@ -120,6 +120,20 @@ def test_why_gives_used_and_allowed_of_each_window(llm, path, text_of, usage):
     assert {"windows": WINDOWS, "pause": None, "waiting_processes": 0, "error": None} == usage()
 
 
+def test_a_booked_start_is_not_added_to_one_that_it_replaces(store, path, usage):
+    RateLimit(path, 3, per=3600).acquire(timeout=PATIENCE_S)
+    ((record, stored),) = records(path).items()
+    fields = json.loads(stored.data)
+    # Two starts leave the window in ten minutes, and three are booked for after that.
+    fields["old"] = [["main", 3_600_000, [[-3_000_000, 2]]]]
+    fields["new"] = [["main", 3_600_000, [[700_000, 3]]]]
+    fields["ttl_ms"] = 4_300_000
+    data = json.dumps(fields, separators=(",", ":")).encode()
+    assert reservation_store_for(None, path).put(record, stored, data, Deadline(PATIENCE_S))
+
+    assert [{"name": "main", "used": 3, "allowed": 3, "per_s": 3600}] == usage()["windows"]
+
+
 def test_the_starts_of_2_3_0_count_as_used(store, path, usage, json_of):
     start_as_2_3_0(path)
     start_as_2_3_0(path)
