@@ -402,7 +402,9 @@ def measure(subject, loads, size):
         workers[0].ask("lone", "/warm-server", size.lone_starts)  # a new JVM is slow
         for load in loads:
             # Idle processes would add their heartbeats to the requests.
-            processes = size.processes if load in THREAD_LOADS else REFUND_LOADS.get(load, 1)
+            processes = (
+                size.processes if load in THREAD_LOADS else min(size.processes, REFUND_LOADS.get(load, 1))
+            )
             while len(workers) > processes:
                 workers.pop().close()
             while len(workers) < processes:
