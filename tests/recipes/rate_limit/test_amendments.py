@@ -136,6 +136,17 @@ def test_a_failed_write_counts_once_or_else_too_much(is_stored, meanwhile, after
     assert (after_refund, after_surcharge) == (weight_after(-20), weight_after(20))
 
 
+def test_a_surcharge_that_comes_during_a_slow_read_counts_from_then():
+    server = Server()
+    booking = server.book(0)
+    snapshot = Snapshot(server.records())
+    amendments = Amendments()
+    amendments.add([Amendment(booking, WINDOW, 5, due_at=103)])
+    amendments.apply(snapshot, asked_at=100, read_at=104)
+
+    assert [(3000, 5)] == [(row.at_ms, row.weight) for row in snapshot.rows]
+
+
 def test_a_receipt_confirms_a_surcharge_to_its_caller():
     server = Server()
     stored = Flag()

@@ -145,17 +145,6 @@ def test_a_surcharge_holds_up_even_a_weight_of_0_until_it_has_left(virtual, memo
     assert 9.99 < virtual.now - settled_at < 10.05
 
 
-def test_a_surcharge_that_comes_during_a_slow_read_counts_from_then(virtual, memory):
-    limit = limit_of(memory, 100, 1)
-    started = limit.acquire()
-    memory.after = once("read", lambda: virtual.sleep(2))
-    virtual.host.run(limit.acquire)
-    virtual.sleep(1.9)
-    started.settle(weight=101)
-
-    assert limit.try_acquire() is False
-
-
 def test_a_weight_of_0_passes_a_window_that_is_full_claimed_and_booked_ahead(virtual, memory):
     limit = limit_of(memory, 1, 1)
     limit.acquire()

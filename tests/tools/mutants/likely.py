@@ -271,7 +271,7 @@ ELSEWHERE = {
     "rate: a receipt is ignored": (_RATE_AMEND, "counts_once"),
     "rate: a missing receipt is a proof": (_RATE_AMEND, "counts_once"),
     "rate: a retry has a new receipt": (_RATE_AMEND, "late_write"),
-    "rate: a surcharge counts from a slow read": (_RATE_REFUNDS, "slow_read"),
+    "rate: a surcharge counts from a slow read": (_RATE_AMEND, "slow_read"),
     "rate: a start is settled down twice": (_RATE_SETTLE, "down_once and memory"),
     "rate: a surcharge does not wait": (_RATE_REFUNDS, "outage"),
     "rate: a late crowd is booked at once again": (_RATE_REFUNDS, "batches"),
