@@ -153,6 +153,19 @@ def test_demand_that_the_server_does_not_meet_is_no_outage(postgres, demand):
         lock_of(f"{url}?{demand}").acquire()
 
 
+@pytest.mark.parametrize(("state", "kind"), [("shutting down", "OUTAGE"), ("starting up", "STARTING")])
+def test_restart_is_no_refusal_for_a_client_that_falls_back_from_tls(state, kind):
+    """With ``sslmode=prefer``, the default, libpq reports its failed handshake along with the real cause."""
+    failed = 'connection to server at "127.0.0.1", port 5432 failed:'
+    error = psycopg.OperationalError(
+        f"connection failed: {failed} SSL error: tlsv1 alert protocol version\n"
+        "This may indicate that the server does not support any SSL protocol version between TLSv1.3 and TLSv1.3.\n"
+        f"{failed} FATAL:  the database system is {state}"
+    )
+
+    assert ErrorKind[kind] is classify(error)
+
+
 def test_missing_socket_is_an_outage():
     with pytest.raises(psycopg.OperationalError, match="connection is bad") as caught:
         psycopg.connect("host=/no/such/directory")
