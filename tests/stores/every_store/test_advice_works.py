@@ -1,6 +1,7 @@
 """Each test makes a mistake, follows the advice in the error or warning, and sees that it works."""
 
 import ast
+import asyncio
 import math
 import re
 import shlex
@@ -17,7 +18,7 @@ from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import settings
 from zkcoord._stores.drivers import driver_for
 from zkcoord.errors import explain
-from zkcoord.recipes import Counter, LeaderElection, NumberLimitError, RateLimit, RunOnce, once
+from zkcoord.recipes import Counter, LeaderElection, NumberLimitError, RateLimit, RunOnce, WorkQueue, once
 
 pytestmark = pytest.mark.slow
 
@@ -143,6 +144,22 @@ def test_a_zklock_on_a_url_is_told_at_once_to_write_lock(hosts_of, use, path, so
 
     name = re.search(r"write (\w+) in place of ZkLock", beginning)[1]
     assert getattr(z, name)(path, client=client).acquire(timeout=PATIENCE_S).release()
+
+
+def test_only_a_zklock_begins_its_error_with_the_class_to_write(hosts_of, use, path):
+    use(hosts_of("sqlite"))
+
+    assert advice(z.ZkLock(path).acquire).startswith("write Lock in place of ZkLock")
+    assert advice(lambda: asyncio.run(z.AsyncZkLock(path).acquire())).startswith(
+        "write AsyncLock in place of AsyncZkLock"
+    )
+    assert advice(WorkQueue(path).claim).startswith("ZKCOORD_HOSTS is a URL")
+
+
+def test_a_zklock_is_told_to_remove_a_scheme_that_no_store_has(use, path):
+    use("zk://127.0.0.1:1")
+
+    assert advice(z.ZkLock(path).acquire).endswith("without a scheme")
 
 
 def test_a_click_option_is_told_that_its_default_belongs_in_the_def(hosts_of, use, path):
