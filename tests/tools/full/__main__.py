@@ -130,11 +130,13 @@ RUNS = {
         "runs of the same tests on uvloop",
     ),
     "ensemble": Run(
-        "tests/promises/ensemble/test_follower_cut.py::test_holder_on_a_follower_that_is_cut_off_sees_its_loss_first",
+        "tests/promises/ensemble/test_follower_cut.py::test_holder_on_a_follower_that_is_cut_off_sees_its_loss_first"
+        " tests/promises/ensemble/stalling_holders.py",
         "ZKCOORD_ENSEMBLE_RUNS",
         5,
         20,
-        "cuts of a follower from its leader under holders of every kind, with sessions of 4, 6 and 15 s each",
+        "cuts of a follower from its leader under holders of every kind, with sessions of 4, 6 and 15 s each,"
+        " and as many server faults under holders that stall and waits that end",
         has_margins=True,
     ),
     "late-pings": Run(
