@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from tests.recipes.rate_limit.conftest import worst_window
-from zkcoord.recipes import AsyncRateLimit, AsyncStart, RateLimit, RateLimitError, Window
+from zkcoord.recipes import AsyncRateLimit, RateLimit, RateLimitError, Window
 
 
 def run_fleet(virtual, memory, waiters, seconds, acquire):
@@ -139,8 +139,7 @@ def test_an_overload_with_cancellations_uses_the_rate(virtual, memory):
     async def main():
         return await asyncio.gather(*map(call, range(450)), return_exceptions=True)
 
-    results = virtual.new_host().run(asyncio.run, main()).result()
-    assert sum(isinstance(result, AsyncStart) for result in results) >= 170
+    assert virtual.new_host().run(asyncio.run, main()).result().count(None) >= 170
 
 
 def test_a_try_leaves_room_for_a_waiter_with_the_same_numbers_only(virtual, memory):
