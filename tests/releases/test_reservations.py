@@ -103,8 +103,12 @@ def test_literal_records_are_read_and_written(literal, capsys):
 
 
 def with_lasting_kinds(sample):
-    """Return the sample with nine years for each place that has a kind, since `unique_ttl` is at most one."""
-    lifetime = r'(?<=ttl_ms\\":)\d+(?=[^}]*"kind\\":)'
+    """
+    Return the sample with nine years for each place that has a kind, and for each pause.
+
+    Neither `unique_ttl` nor a pause can be longer than one.
+    """
+    lifetime = r'(?<=ttl_ms\\":)\d+(?=[^}]*("kind\\":|"places\\":0))'
     return json.loads(re.sub(lifetime, str(9 * 365 * 86_400_000), json.dumps(sample)))
 
 

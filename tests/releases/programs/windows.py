@@ -27,7 +27,7 @@ def write(store):
         for weight in ({"tokens": 400}, {"main": 2, "tokens": 50}, {"tokens": 300}):
             _limit(store, path).acquire(weight=weight, timeout=PATIENCE_S)
     _limit(store, PAUSED).acquire(timeout=PATIENCE_S)
-    _limit(store, PAUSED).pause(LONG_S)
+    _limit(store, PAUSED).pause(365 * 86_400)
 
 
 def read(store):
