@@ -69,7 +69,8 @@ def test_each_type_that_a_public_method_returns_has_an_entry():
 def test_signatures_show_only_arguments_that_can_be_given():
     text = (PYTHON / "zkcoord.md").read_text("utf-8")
 
-    assert "acquire(*, timeout: float | timedelta | Default | None = DEFAULT)" in text
+    arguments = "*, timeout: float | timedelta | Default | None = DEFAULT, until: StopSignal | None = None,"
+    assert f"acquire( {arguments} )" in " ".join(text.split())
     assert "*given" not in text
 
 
