@@ -183,19 +183,15 @@ def test_old_and_new_members_share_a_group_shards_and_worker_ids(
 
 @pytest.mark.parametrize("first", ["old", "new"])
 @pytest.mark.parametrize("place", ["embedded", "sqlite", *SERVERS], indirect=["place"])
-def test_old_and_new_hosts_stay_below_one_rate_limit(place, first, old_python, new_python, tmp_path):
-    """Today's code counts the starts of 2.3.0, which gets none while the newer record lives."""
+@pytest.mark.parametrize("program", ["starts", "windows"])
+def test_old_and_new_hosts_share_one_rate_limit(program, place, first, old_python, new_python, tmp_path):
     hosts, store = place
     old, new = (Host(python, hosts, tmp_path) for python in (old_python, new_python))
     writer, other = (old, new) if first == "old" else (new, old)
 
-    writer.call("starts.write", store)
-    found = other.call("starts.read", store)
+    writer.call(f"{program}.write", store)
 
-    expected = load(LAST, "starts-sql")["read"]
-    if first == "new":
-        expected |= {path: [False] * 4 for path in expected if path.startswith("/")}
-    assert expected == found
+    assert load(LAST, f"{program}-sql")["read"] == other.call(f"{program}.read", store)
 
 
 @pytest.mark.parametrize("slot", ["minute", "hour", "day", "batch-1"])

@@ -241,6 +241,11 @@ def _run(job):
     return in_task() if "Async" in type(job).__name__ else job.run(lambda grant: 7, slot="a").value
 
 
+def _start(limit):
+    """Raise unless a call can start. The result of ``acquire`` is no stored data, and differs between releases."""
+    _result(limit.acquire(timeout=PATIENCE_S))
+
+
 USES = {
     **dict.fromkeys(("ConfigWatch", "Group", "WorkerId"), _enter),
     "Barrier": lambda barrier: barrier.is_shut(),
@@ -250,7 +255,7 @@ USES = {
     "LeaderElection": lambda election: election.candidates(),
     "OrderNumbers": lambda numbers: numbers.next(),
     "Partitioner": lambda partitioner: len(partitioner.owned()),
-    "RateLimit": lambda limit: limit.acquire(timeout=PATIENCE_S),
+    "RateLimit": _start,
     "Record": lambda record: record.encode(),
     "Reservation": lambda key: key.release("nobody"),
     "RunOnce": _run,
