@@ -14,6 +14,7 @@ from zkcoord._runtime import threads
 from zkcoord.recipes import (
     AsyncPartitioner,
     CountMismatchError,
+    Group,
     LeaderElection,
     Partitioner,
 )
@@ -211,6 +212,26 @@ def test_a_blocks_end_leaves_a_hung_leader_behind(background, virtual, interval_
         election.start(work)
     virtual.sleep(80)
     assert (1, True, ()) == (len(began), ended.is_set(), background.members())
+
+
+@only_partitioner
+@only_threads
+def test_a_blocks_end_just_before_the_join_ends_the_wait_for_an_id(background, memory, virtual, monkeypatch):
+    def slow_group(*arguments, **options):
+        virtual.sleep(2)
+        return Group(*arguments, **options)
+
+    def serve():
+        with member.running(background.function(UNTIL_LOST)):
+            virtual.sleep(1)
+
+    member = background.make(id="web-1")
+    monkeypatch.setattr("zkcoord.recipes.partitioner.Group", slow_group)
+    with Group("/a/members", "web-1", client=memory.url):
+        serving = virtual.host.run(serve)
+        virtual.sleep(60)
+        assert serving.done()
+    serving.result()
 
 
 def test_a_stop_with_a_timeout_gives_up_on_a_function(background, virtual):
