@@ -187,6 +187,16 @@ def test_the_first_acquire_of_an_owner_decides(place):
         assert limit < limit_of(limited) < limit + PATIENCE_S
 
 
+@on_main_stores
+def test_read_grant_and_write_grant_have_their_own_limits(place):
+    lock = place.read_write(max_check_interval=LONG_S)
+    with lock.read as reading, lock.try_upgrade() as writing:
+        read_limit, write_limit = limit_of(reading), limit_of(writing)
+        writing.check()
+        assert read_limit == limit_of(reading)
+        assert write_limit < limit_of(writing)
+
+
 @pytest.mark.parametrize("place", ["embedded"], indirect=True)
 def test_lingering_hold_is_not_entered_without_the_limit(place):
     with place.lock(linger=LONG_S) as lingering:
