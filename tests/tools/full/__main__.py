@@ -365,6 +365,7 @@ RUNS = {
         " tests/stores/leases/test_error_kinds.py tests/stores/leases/test_store_failover.py"
         " tests/stores/every_store tests/lock/test_commit_django.py"
         " tests/lock/test_any_semaphore.py tests/lock/test_any_read_write_lock.py"
+        " tests/lock/test_any_check_interval.py tests/lock/test_any_until.py"
         " tests/runtime/test_imports.py",
         "ZKCOORD_STORES",
         1,
