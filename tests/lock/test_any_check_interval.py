@@ -43,14 +43,16 @@ def limit_of(grant):
     return grant._hold.limit_at
 
 
-@pytest.mark.parametrize("kind", LOCKS)
-def test_hung_holder_is_marked_lost_before_the_next_is_granted(place, kind):
-    grant = LOCKS[kind](place, max_check_interval=0.05).acquire()
+@pytest.mark.parametrize("lock_kind", LOCKS)
+def test_hung_holder_is_marked_lost_before_the_next_is_granted(place, lock_kind):
+    grant = LOCKS[lock_kind](place, max_check_interval=0.05).acquire()
     reasons = []
     grant.on_lost(lambda _, reason: reasons.append(reason))
 
     # Nothing reads the grant meanwhile, which would notice the loss itself.
-    following = LOCKS["write" if kind == "read" else kind](place, client=place.clients(), owner="next")
+    following = LOCKS["write" if lock_kind == "read" else lock_kind](
+        place, client=place.clients(), owner="next"
+    )
     with following.acquire(timeout=PATIENCE_S / 2):
         assert grant._hold.is_released_or_lost
 
@@ -62,6 +64,7 @@ def test_hung_holder_is_marked_lost_before_the_next_is_granted(place, kind):
 
 
 @pytest.mark.timing
+@pytest.mark.fronts("threads")
 @on_main_stores
 def test_holder_that_checks_keeps_its_lock_until_it_hangs(place):
     grant = place.lock(max_check_interval=0.5).acquire()

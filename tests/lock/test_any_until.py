@@ -44,10 +44,10 @@ def watchers():
     return [worker for (_, _, purpose), worker in workers.items() if purpose == "until"]
 
 
-@pytest.mark.parametrize("kind", LOCKS)
-def test_event_ends_one_wait_of_a_shared_lock_object(place, kind):
-    holder = LOCKS["write" if kind == "read" else kind](place, client=place.clients())
-    lock = LOCKS[kind](place)
+@pytest.mark.parametrize("lock_kind", LOCKS)
+def test_event_ends_one_wait_of_a_shared_lock_object(place, lock_kind):
+    holder = LOCKS["write" if lock_kind == "read" else lock_kind](place, client=place.clients())
+    lock = LOCKS[lock_kind](place)
     stop = threading.Event()
     with holder:
         ended = in_thread(lambda: lock.acquire(until=stop))
@@ -79,16 +79,16 @@ def test_set_event_gets_no_grant_even_of_a_free_or_own_lock(place):
     assert place.is_free()
 
 
-@pytest.mark.parametrize("kind", ["plain", "permit"])
-def test_event_that_is_set_at_any_point_of_an_acquire_leaves_nothing(place, kind):
+@pytest.mark.parametrize("lock_kind", ["plain", "permit"])
+def test_event_that_is_set_at_any_point_of_an_acquire_leaves_nothing(place, lock_kind):
     """The last of these points lies between the grant and the return."""
-    lock = LOCKS[kind](place)
+    lock = LOCKS[lock_kind](place)
     for checks in range(100):
         stop = SetAfter(checks)
         try:
             grant = lock.acquire(until=stop)
         except AcquireCancelledError:
-            assert LOCKS[kind](place, owner="next").acquire(timeout=PATIENCE_S / 2).release()
+            assert LOCKS[lock_kind](place, owner="next").acquire(timeout=PATIENCE_S / 2).release()
         else:
             break
     assert checks > 2

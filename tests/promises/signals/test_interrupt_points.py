@@ -25,6 +25,7 @@ from tests.support.faults.proxy import FaultProxy
 from tests.support.faults.sessions import Background
 from tests.support.faults.strikes import Strike, is_entering, moment
 from tests.support.faults.unguarded import is_unguarded
+from tests.support.servers.transports import TRANSPORTS
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import (
     AcquireCancelledError,
@@ -235,6 +236,14 @@ CASES = {
     "ended by until": (plain, end_by_until),
 }
 
+#: Over TLS, the cases that send and read just as "with" does would only repeat it.
+VARIANTS = [
+    (transport, name)
+    for transport in TRANSPORTS
+    for name in CASES
+    if transport != "tls" or name not in ("checked", "hung", "until")
+]
+
 
 def make(zk: KazooClient, paths: list[str]) -> None:
     """Make nodes, with all above them."""
@@ -276,7 +285,7 @@ def strikes(often: str) -> Iterator[Strike | Storm]:
 @pytest.mark.filterwarnings("ignore:.* was dropped without release:ResourceWarning")
 @pytest.mark.filterwarnings("ignore:.* was never entered:ResourceWarning")
 @pytest.mark.parametrize("often", ["once", "twice", "storm"])
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(("transport", "name"), VARIANTS, indirect=["transport"])
 def test_ctrl_c_at_each_moment_leaves_nothing(
     coordinator: Coordinator, zk: KazooClient, name: str, often: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
