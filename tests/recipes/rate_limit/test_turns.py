@@ -89,6 +89,18 @@ def test_more_processes_than_claims_take_turns(virtual, memory):
 
 
 @pytest.mark.slow
+def test_a_long_line_does_not_poll_for_withdrawn_claims(virtual, memory):
+    def count_reads():
+        virtual.sleep(11.9)  # at the end, all processes withdraw their claims
+        return memory.steps["read"]
+
+    reads = virtual.new_host().run(count_reads)
+    run_fleet(virtual, memory, [2] * 24, 12, at_rate(4))
+
+    assert reads.result() < 24 * 15
+
+
+@pytest.mark.slow
 def test_processes_take_turns_in_a_window_that_is_shorter_than_a_booking(virtual, memory):
     starts_by_process = run_fleet(virtual, memory, [20] * 3, 5, at_rate(1, per=0.05))
 
