@@ -6,8 +6,11 @@ import time
 
 import pytest
 
+from tests.support.virtual_time.faulty_store import AsyncMemoryLock, FaultyStore
 from tests.support.virtual_time.virtual import StuckError, VirtualTime
+from tests.support.waiting import PATIENCE_S
 from zkcoord._runtime import clock
+from zkcoord._stores.leases.pool import close_connections
 
 
 def test_threads_and_loops_wake_in_the_order_of_their_deadlines(virtual):
@@ -54,3 +57,21 @@ def test_dead_host_does_nothing_more_and_the_real_time_comes_back():
     assert 2 == len(ticks)
     assert threading.active_count() <= before
     assert time.time() == pytest.approx(clock.wall(), abs=60)
+
+
+def test_a_request_that_is_left_at_the_end_holds_up_no_later_test():
+    def ask_after_the_pools_thread_has_ended():
+        asyncio.run(lock.queue())
+        try:
+            threading.Event().wait()
+        finally:
+            time.sleep(1)
+            asyncio.run(lock.queue())
+
+    with VirtualTime() as virtual:
+        memory = FaultyStore(virtual)
+        lock = AsyncMemoryLock("/lock", client=memory.url_of())
+        virtual.new_host().run(ask_after_the_pools_thread_has_ended)
+        virtual.sleep(1)
+
+    assert close_connections(PATIENCE_S) is True

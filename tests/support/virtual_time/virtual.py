@@ -25,6 +25,7 @@ from unittest.mock import patch
 from tests.support.waiting import in_thread
 from zkcoord._core.status import LossReason
 from zkcoord._runtime import callbacks, clock, green, process
+from zkcoord._stores.leases.pool import _pools
 
 #: Each timed wait lasts this much longer, in seconds, so that rounding cannot end it before its deadline.
 TICK_S = 1e-6
@@ -171,6 +172,7 @@ class VirtualTime:
     def __enter__(self):
         self._local.actor = self._main
         self._open_before = set(process._resources)
+        self._pools_before = dict(_pools)
         real_now = clock.now
 
         def now():
@@ -278,6 +280,10 @@ class VirtualTime:
                         actor.error, actor.until = Ended(), -math.inf
                 self.wait(lambda: len(self._actors) == 1, self.now + 10.0)
             process._resources &= self._open_before  # their times mean nothing to the real clock
+            # No thread is left to finish their requests, so each later `close_connections` would wait for its timeout.
+            for key, pool in list(_pools.items()):
+                if key not in self._pools_before and pool.is_running:
+                    del _pools[key]
             self._local.actor = None
         assert len(self._actors) == 1, f"these threads do not end: {list(self._actors)[1:]}"
 
