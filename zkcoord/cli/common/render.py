@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from rich.cells import cell_len, chop_cells, set_cell_size
+lazy from rich.console import Console  # slow to load
 
 from zkcoord._runtime import clock
 from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority, ProcessCell
@@ -161,10 +162,9 @@ def _print_table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
 
     Below it come the details of rows that were cut, the cut paths in full (on stderr), and the view's summary.
     """
-    from rich.console import Console  # slow to load
-    from rich.text import Text
+    from rich.text import Text  # slow to load
 
-    console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
+    console = _stdout_console()
     width = sys.maxsize if is_wide else console.width
     count = 0
     table = TableLayout(view.columns, width)
@@ -192,11 +192,13 @@ def _print_table(view: View, chunks: Iterable[_Chunk], *, is_wide: bool) -> int:
 
 def print_summary(summary: Summary) -> None:
     """Print a summary to stdout, as wide as a table."""
-    from rich.console import Console  # slow to load
-
-    width = Console(file=sys.stdout).width if sys.stdout.isatty() else _FILE_WIDTH
-    sys.stdout.writelines(line + "\n" for line in _summary_lines(summary, width))
+    sys.stdout.writelines(line + "\n" for line in _summary_lines(summary, _stdout_console().width))
     sys.stdout.flush()
+
+
+def _stdout_console() -> Console:
+    """Return a console for stdout, with the width of the terminal, or else that for a file."""
+    return Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
 
 
 def _summary_lines(summary: Summary, width: int) -> Iterator[str]:
