@@ -234,6 +234,20 @@ def test_a_blocks_end_just_before_the_join_ends_the_wait_for_an_id(background, m
     serving.result()
 
 
+@only_election
+@only_asyncio
+def test_a_standby_is_out_of_the_queue_when_its_block_has_ended(background, memory, virtual):
+    """uvicorn ends its process then, without exit handlers."""
+    work = background.function(UNTIL_LOST)
+    background.make().start(work)
+    virtual.sleep(1)
+    with background.make().running(work):
+        virtual.sleep(1)
+        memory.before = lambda kind: virtual.sleep(0.3) if kind == "drop" else None
+
+    assert 1 == len(background.members())
+
+
 def test_a_stop_with_a_timeout_gives_up_on_a_function(background, virtual):
     recipe = background.make()
     ended = recipe.start(background.function(20))
