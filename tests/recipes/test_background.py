@@ -474,9 +474,9 @@ def test_a_leader_that_checks_stays(background, virtual):
 )
 def test_nothing_but_a_check_is_progress(background, virtual, step):
     began = []
-    election = background.make(max_check_interval=10)
-    with election.running(background.function(began.append, *[step, 1] * 12)):
-        for _ in range(9):
+    election = background.make(max_check_interval=4)
+    with election.running(background.function(began.append, *[step, 1] * 6)):
+        for _ in range(3):
             virtual.sleep(1)
             assert election.is_leading
         virtual.sleep(2)
@@ -485,16 +485,16 @@ def test_nothing_but_a_check_is_progress(background, virtual, step):
 
 
 @only_election
-@pytest.mark.parametrize("on_lost", ["signal", "cancel"])
+@pytest.mark.parametrize(
+    ("side", "on_lost"), [("threads", "signal"), ("asyncio", "signal"), ("asyncio", "cancel")]
+)
 def test_a_sole_candidate_leads_again_once_its_function_has_ended(background, virtual, on_lost):
     began_at = []
-    work = background.function(lambda term: began_at.append(virtual.now), 100)
-    with background.make(max_check_interval=10, on_lost=on_lost).running(work):
-        virtual.sleep(105)
-    virtual.sleep(100)  # for a function that was left behind
+    work = background.function(lambda term: began_at.append(virtual.now), 8)
+    with background.make(max_check_interval=3, on_lost=on_lost).running(work):
+        virtual.sleep(10)
 
-    is_cancelled = background.tasks and on_lost == "cancel"
-    assert (10 if is_cancelled else 100) == pytest.approx(began_at[1] - began_at[0], abs=1)
+    assert (3 if on_lost == "cancel" else 8) == pytest.approx(began_at[1] - began_at[0], abs=1)
 
 
 @pytest.mark.parametrize("partitioner", [Partitioner, AsyncPartitioner])

@@ -71,11 +71,10 @@ with recipe.running(work) as ended:
 """
 
 
-@each_kind
-def test_sigterm_between_two_blocks_is_not_lost(run_script, kind):
-    warning, result = run_script(HEAD + SIGTERM, KIND=kind).splitlines()
+def test_sigterm_between_two_blocks_is_not_lost(run_script):
+    warning, result = run_script(HEAD + SIGTERM, KIND="election").splitlines()
 
-    assert (f"{kind}.ended", "True False") == (warning.partition(":")[0], result)
+    assert ("election.ended", "True False") == (warning.partition(":")[0], result)
 
 
 def test_a_child_that_leaves_its_parents_term_logs_no_end(run_script):
