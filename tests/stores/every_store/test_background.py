@@ -87,6 +87,7 @@ def test_an_error_that_ends_the_work_is_logged_once_and_raised_at_the_blocks_end
 
 
 @only_election
+@pytest.mark.timing
 def test_a_standby_leaves_the_queue_at_its_blocks_end(background, path):
     began = []
     work = background.function(began.append, UNTIL_LOST)
