@@ -15,10 +15,9 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rich.cells import cell_len, chop_cells, set_cell_size
-lazy from rich.console import Console  # slow to load
 
 from zkcoord._runtime import clock
 from zkcoord.cli.common.columns import Column, ColumnKind, ColumnPriority, ProcessCell
@@ -196,8 +195,10 @@ def print_summary(summary: Summary) -> None:
     sys.stdout.flush()
 
 
-def _stdout_console() -> Console:
+def _stdout_console() -> Any:
     """Return a console for stdout, with the width of the terminal, or else that for a file."""
+    from rich.console import Console  # slow to load
+
     return Console(file=sys.stdout, width=None if sys.stdout.isatty() else _FILE_WIDTH)
 
 
