@@ -13,7 +13,9 @@ from tests.recipes.reservation.conftest import on
 from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
 from zkcoord import Coordinator, testing
+from zkcoord._stores.zookeeper.coordinator.default import redirected
 from zkcoord.recipes import AsyncRateLimit, RateLimit
+from zkcoord.server import EmbeddedServer
 
 HEAD = """
 import asyncio, logging, multiprocessing, os, sys
@@ -174,3 +176,15 @@ def test_a_loop_that_is_closed_by_hand_is_collected_in_silence(store, path, capl
 
     wait_until(lambda: gc.collect() >= 0 and reference() is None)
     assert "" == caplog.text
+
+
+def test_an_amendment_never_goes_to_a_later_default_server(path):
+    """After a test with `zk_default`, the default is the user's real server again."""
+    with EmbeddedServer() as of_the_test, EmbeddedServer() as real:
+        with redirected(of_the_test.hosts):
+            start = RateLimit(path, 10, per=600).acquire()
+
+        with redirected(real.hosts):
+            start.settle(weight=10)  # a surcharge, since that waits for the writer
+
+            assert RateLimit(path, 10, per=600).try_acquire(weight=10) is True
