@@ -12,6 +12,7 @@ from tests.recipes.rate_limit.test_in_virtual_time import events, limit_of, star
 from tests.recipes.rate_limit.test_turns import run_fleet
 from tests.recipes.reservation.test_in_virtual_time import hang_up, once
 from zkcoord import AcquireCancelledError
+from zkcoord._runtime.log_throttle import LogThrottle
 from zkcoord.recipes import AsyncRateLimit, RateLimit, Window
 
 
@@ -207,7 +208,7 @@ def test_the_end_of_asyncio_run_waits_a_second_for_a_silent_store(virtual, memor
     assert 1 <= virtual.now - began < 1.1
 
 
-def test_a_try_that_loses_every_race_is_logged(virtual, memory, caplog):
+def test_a_try_that_loses_every_race_is_logged(virtual, memory, caplog, monkeypatch):
     def let_another_write(kind):
         if kind == "put" and virtual.host is slow_host:
             virtual.new_host().run(change_version).result()
@@ -220,6 +221,8 @@ def test_a_try_that_loses_every_race_is_logged(virtual, memory, caplog):
     def limit():
         return RateLimit("/rate", 100, per=600, client=memory.url_of())
 
+    # An earlier test may have logged this warning for the same path.
+    monkeypatch.setattr("zkcoord.recipes._rate_limit.events._blocked_throttle", LogThrottle())
     limit().acquire()
     slow_host = virtual.new_host()
     memory.before = let_another_write
