@@ -188,3 +188,21 @@ def test_an_amendment_never_goes_to_a_later_default_server(path):
             start.settle(weight=10)  # a surcharge, since that waits for the writer
 
             assert RateLimit(path, 10, per=600).try_acquire(weight=10) is True
+
+
+def test_an_amendment_never_goes_from_the_fake_store_to_the_real_one(path, tmp_path):
+    url = f"sqlite:///{tmp_path}/real.db"
+
+    async def acquire_twice():
+        limit = AsyncRateLimit(path, 10, per=600, client=url)
+        return await asyncio.gather(limit.acquire(), limit.acquire())
+
+    with testing.fake_store():
+        start = RateLimit(path, 10, per=600, client=url).acquire()
+        async_starts = asyncio.run(acquire_twice())
+
+    start.settle(weight=10)  # surcharges, since they wait for the writer
+    for async_start in async_starts:
+        asyncio.run(async_start.settle(weight=10))
+
+    assert [] == list(tmp_path.glob("real.db*"))
