@@ -12,7 +12,7 @@ from tests.recipes.rate_limit.conftest import usage, used
 from tests.recipes.reservation.conftest import on
 from tests.support.subprocesses import programs
 from tests.support.waiting import PATIENCE_S, wait_until
-from zkcoord import Coordinator, testing
+from zkcoord import AcquireCancelledError, Coordinator, testing
 from zkcoord._stores.zookeeper.coordinator.default import redirected
 from zkcoord.recipes import AsyncRateLimit, RateLimit
 from zkcoord.server import EmbeddedServer
@@ -206,3 +206,17 @@ def test_an_amendment_never_goes_from_the_fake_store_to_the_real_one(path, tmp_p
         asyncio.run(async_start.settle(weight=10))
 
     assert [] == list(tmp_path.glob("real.db*"))
+
+
+@on("zookeeper")
+def test_closing_the_default_coordinator_ends_a_wait(store, path):
+    async def close_while_waiting():
+        limit = AsyncRateLimit(path, 1, per=600)
+        await limit.acquire(timeout=PATIENCE_S)
+        waiter = asyncio.create_task(limit.acquire())
+        await asyncio.to_thread(wait_until, lambda: usage(path).waiting_processes)
+        await asyncio.to_thread(Coordinator.of().close)
+        await asyncio.wait_for(waiter, PATIENCE_S)
+
+    with pytest.raises(AcquireCancelledError, match="closed"):
+        asyncio.run(close_while_waiting())

@@ -55,6 +55,7 @@ class Start:
         ``rate_limit.surcharge_lost`` is logged.
 
         Once a window's weight is settled, it can only be raised. A forked child cannot settle its parent's start.
+        Nor can a start be settled once its `Coordinator` is closed, even the default one.
 
         Args:
             weight: what the start counts in every window. A mapping gives it by the window's name, and a window that
