@@ -6,6 +6,7 @@ Each measurement has a new process, which reaches its server through a relay tha
 """
 
 import gc
+import itertools
 import logging
 import multiprocessing
 import socket
@@ -14,7 +15,9 @@ import time
 import traceback
 from contextlib import ExitStack, contextmanager, suppress
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 import click
 
@@ -36,9 +39,12 @@ FLOORS = {"CPU ms": 10, "added MB": 2, "requests": 10, "KB": 10}
 #: Bytes do not count for the worst ratio: whoever joins a queue reads it, and so each of many holders reads them all.
 _RANKED = ("CPU ms", "added MB", "requests")
 
-#: On shared cores, the CPU time of one measurement can be half as much again as that of the next. Noise only adds time,
-#: so the least of several rounds is closest to the true cost.
+#: A shared core can be much faster for a moment. A short measurement fits into such a moment and a long one does not,
+#: so the least of several rounds would overstate the ratio. A figure is therefore their median.
 _ROUNDS = 3
+
+#: Among hundreds of steps, noise lifts a few medians above the limit. Their rows get more rounds, up to this factor.
+_MORE_ROUNDS = 5
 
 #: Seconds after which a measurement fails.
 _LONGEST_S = 120
@@ -48,6 +54,10 @@ _HOSTS = {
     "redis": "redis://127.0.0.1:{}",
     "postgres": "postgresql+psycopg://postgres@127.0.0.1:{}/postgres",
 }
+
+
+class StepFailedError(Exception):
+    """Its arguments are the part's title, the size, and what went wrong."""
 
 
 class Relay:
@@ -158,8 +168,30 @@ def _chosen(patterns, store):
             yield name, parts
 
 
+def medians_of_rounds(name, measure_round, rounds):
+    """Return each step's median figures at both sizes. `measure_round` returns each step's title and figures."""
+    samples = {}
+    for done in range(1, _MORE_ROUNDS * rounds + 1):
+        for title, figures in measure_round():
+            samples.setdefault(f"{name}/{title}", []).append(figures)
+        medians = {
+            title: [_medians(of_one_size) for of_one_size in zip(*of_all_rounds, strict=True)]
+            for title, of_all_rounds in samples.items()
+        }
+        is_within_limit = all(
+            ratio <= MOST for title, figures in medians.items() for ratio, _ in _ranked(title, figures)
+        )
+        if done % rounds == 0 and is_within_limit:
+            break
+    return medians
+
+
+def _medians(samples):
+    return {unit: median(sample[unit] for sample in samples) for unit in FLOORS}
+
+
 def sweep(store, patterns, rounds, is_quick):
-    """Yield each step's title, sizes, and the least figures of all rounds at each size; for a failure, its text."""
+    """Yield each step's title, sizes, and its figures at each size; for a failure, its text."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([growth_commands.__name__, "psycopg", "redis.asyncio", "sqlalchemy"])
     with ExitStack() as stack:
@@ -174,30 +206,44 @@ def sweep(store, patterns, rounds, is_quick):
         relay = Relay(server.port, store == "zookeeper")
         stack.callback(relay.close)
         hosts, direct = (_HOSTS[store].format(port) for port in (relay.port, server.port))
+        turns = itertools.count()
+
+        def measure_size(name, parts, size):
+            path = f"/growth/{name}-{next(turns)}"
+            steps = {}
+            with ROWS[name].fill(direct, path, size):
+                for part in parts:
+                    try:
+                        steps |= _steps(context, relay, name, part, (hosts, direct, path), size)
+                    except RuntimeError as error:
+                        raise StepFailedError(f"{name}/{part}", size, str(error)) from None
+            return steps
+
+        def measure_round(name, parts, sizes):
+            usual, large = (measure_size(name, parts, size) for size in sizes)
+            return [(title, (usual[title], large[title])) for title in usual]
+
         for name, parts in _chosen(patterns, store):
-            row, samples = ROWS[name], {}
-            sizes = (3, 6) if is_quick else (row.size, 10 * row.size)
-            for turn, size in enumerate(sizes * rounds):
-                path = f"/growth/{name}-{turn}"
-                with row.fill(direct, path, size):
-                    for part in parts:
-                        try:
-                            steps = _steps(context, relay, name, part, (hosts, direct, path), size)
-                        except RuntimeError as error:
-                            yield f"{name}/{part}", size, str(error)
-                            continue
-                        for title, figures in steps.items():
-                            samples.setdefault(title, {}).setdefault(size, []).append(figures)
-            for title, by_size in samples.items():
-                least = [
-                    {unit: min(one[unit] for one in each) for unit in FLOORS} for each in by_size.values()
-                ]
-                if len(least) == len(sizes):
-                    yield f"{name}/{title}", sizes, least
+            sizes = (3, 6) if is_quick else (ROWS[name].size, 10 * ROWS[name].size)
+            try:
+                medians = medians_of_rounds(name, partial(measure_round, name, parts, sizes), rounds)
+            except StepFailedError as error:
+                yield error.args
+                continue
+            for title, figures in medians.items():
+                yield title, sizes, figures
 
 
 def ratios(usual, large):
     return {unit: large[unit] / max(usual[unit], floor) for unit, floor in FLOORS.items()}
+
+
+def _ranked(title, figures):
+    """Return the ratios of a step that must stay within the limit, each with its unit."""
+    if title in QUADRATIC:
+        return []
+    times = ratios(*figures)
+    return [(times[unit], unit) for unit in _RANKED]
 
 
 @click.command(epilog=f"The rows: {', '.join(ROWS)}.")
@@ -206,7 +252,10 @@ def ratios(usual, large):
     "--store", "stores", multiple=True, type=click.Choice(STORES), help="Only this one; repeatable."
 )
 @click.option(
-    "--rounds", type=click.IntRange(1), default=_ROUNDS, help="Measure so often, and take the least."
+    "--rounds",
+    type=click.IntRange(1),
+    default=_ROUNDS,
+    help="Measure so often, and take the median. A row above the limit gets up to five times as many.",
 )
 @click.option("--quick", is_flag=True, help="Tiny sizes and one round, to see that it works.")
 def main(names, stores, rounds, quick):
@@ -230,9 +279,7 @@ def main(names, stores, rounds, quick):
             times = ratios(*figures)
             cells = (f"{figures[0][unit]:.0f} / {figures[1][unit]:.0f} ×{times[unit]:.1f}" for unit in FLOORS)
             click.echo(f"| {title} | {store} | {sizes[0]} / {sizes[1]} | {' | '.join(cells)} |")
-            found += [
-                (times[unit], f"{unit} of {title} on {store}") for unit in _RANKED if title not in QUADRATIC
-            ]
+            found += [(ratio, f"{unit} of {title} on {store}") for ratio, unit in _ranked(title, figures)]
     found.sort(reverse=True)
     click.echo("\nThe worst ratios:")
     for ratio, what in [one for one in found if one[0] > MOST] or found[:3]:

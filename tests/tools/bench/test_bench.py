@@ -130,6 +130,26 @@ def test_growth_demands_that_one_call_of_a_reservation_is_linear(monkeypatch, ti
     assert (code, True) == (done.exit_code, "×21.0" in done.output)
 
 
+@pytest.mark.parametrize(
+    ("cpu_ms_of_rounds", "ratio"),
+    [
+        pytest.param([(100, 1000), (60, 1000), (100, 1000)], 10, id="one fast moment"),
+        pytest.param([(60, 1000)] * 2 + [(100, 1000)] * 4, 10, id="two fast moments"),
+        pytest.param([(100, 1400), (100, 900), (100, 1400)] * 5, 14, id="too much growth"),
+    ],
+)
+def test_growth_tells_noise_from_growth(cpu_ms_of_rounds, ratio):
+    rounds = iter(cpu_ms_of_rounds)
+
+    def measure_round():
+        return [("step", [growth.FLOORS | {"CPU ms": cpu_ms} for cpu_ms in next(rounds)])]
+
+    medians = growth.medians_of_rounds("row", measure_round, 3)
+
+    assert ratio == growth.ratios(*medians["row/step"])["CPU ms"]
+    assert [] == list(rounds)
+
+
 @pytest.mark.parametrize(("module", "row"), [(growth, "semaphore"), (rates, "gather")])
 def test_an_unknown_row_is_refused(module, row):
     done = CliRunner().invoke(module.main, [row, "no-such-row"])
