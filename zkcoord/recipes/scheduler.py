@@ -271,7 +271,7 @@ class Scheduler:
         """
         Begin no more runs, and wait for those that this process is doing. It can be started again afterwards.
 
-        Any thread may call this, also a signal handler or a job. Under gevent, a handler of `signal.signal` usually
+        Any thread may call this, even a signal handler or a job. Under gevent, a handler of `signal.signal` usually
         cannot wait; `run` and the end of a ``with`` do. During `run` or a ``with`` block, a handler waits only in
         the main greenlet.
 

@@ -18,7 +18,7 @@ class RedisLock(LeaseLock[LeaseGrant]):
 
     Args:
         path, timeout, reentrant, owner, label, max_hold, max_check_interval: as for `ZkLock`.
-        client: a URL, or any client of ``redis`` or ``redis.asyncio``, also for Sentinel or a cluster. The lock opens
+        client: a URL, or any client of ``redis`` or ``redis.asyncio``, even for Sentinel or a cluster. The lock opens
             its own connections with the same settings.
             With a list of three or more independent servers, the lock holds a majority of them (Redlock).
             None = the store of `zkcoord.configure` or ``ZKCOORD_HOSTS``, which must be Redis.
