@@ -91,6 +91,17 @@ class Contest:
         wait_until(lambda: len(self.holds) >= wanted or any(client.done() for client in clients), 90.0)
 
 
+def wait_for_grants_unless_leaderless(contest, clients, ensemble):
+    """ZooKeeper's other two servers can elect a leader that is cut off again and again, and serve nobody meanwhile."""
+    try:
+        contest.wait_for_grants(clients)
+    except AssertionError:
+        if any(member.mode() == "leader" for member in ensemble.members):
+            print(ensemble.report())
+            raise
+        print("the servers have elected no leader during this cut")
+
+
 @pytest.mark.timing
 @pytest.mark.timeout(120 + 120 * FAULTS)
 def test_never_two_with_stalling_holders_and_ended_waits(quick_ensemble):
@@ -116,8 +127,9 @@ def test_never_two_with_stalling_holders_and_ended_waits(quick_ensemble):
                     quick_ensemble.start_members([server])
                 else:
                     with quick_ensemble.cut_off(server):
-                        contest.wait_for_grants(clients)
+                        wait_for_grants_unless_leaderless(contest, clients, quick_ensemble)
                 quick_ensemble.wait_until_serving()
+            contest.wait_for_grants(clients)
         finally:
             contest.is_over.set()
         for client in clients:
