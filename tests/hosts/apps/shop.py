@@ -28,6 +28,9 @@ CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql
 CREATE TRIGGER slowly BEFORE INSERT ON shop_report FOR EACH ROW EXECUTE FUNCTION slowly();
 """
 
+#: The tests start the nightly command at any time of day. Two minutes after its run, zkcoord rightly warns of that.
+NOT_AT_NIGHT = "not run: /shop/jobs/invoices was started at .* and that slot has already ended"
+
 
 def variables_for(port):
     return environment(PGHOST="127.0.0.1", PGPORT=str(port), PGUSER="postgres", PGDATABASE="postgres")
@@ -109,7 +112,7 @@ class Shop(WebApplication):
         invoices = [partial(self.send_invoices, host) for host in self.hosts]
         items = [partial(self._add_item, self.random.choice(POPULAR)) for _ in range(30 * self.scale)]
         for done in self.at_once(invoices + items)[: len(invoices)]:
-            if done.returncode or done.stderr:
+            if done.returncode or list(checks.unusual_lines(done.stderr.splitlines(), NOT_AT_NIGHT)):
                 yield f"send_invoices ended with {done.returncode}: {done.stderr}"
 
     def kill_worker(self):
