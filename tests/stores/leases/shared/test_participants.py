@@ -24,7 +24,7 @@ def roster_of(wants, limit=None, expired=()):
     )
 
 
-@pytest.mark.parametrize(("kinds", "limit"), [("rw", None), ("123", 3), ("123", 4)])
+@pytest.mark.parametrize(("kinds", "limit"), [("rw", None), ("123", 3), ("123", 4), ("12", 5), ("12", 9)])
 def test_every_short_queue_has_the_same_holders_as_on_zookeeper(kinds, limit):
     for wants in product(kinds, repeat=5):
         roster = roster_of(wants, limit)

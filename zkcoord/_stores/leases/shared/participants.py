@@ -19,8 +19,9 @@ reply whether its member holds the lock. In an *upgrade*, a reader joins a secon
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import NamedTuple
 
 from zkcoord._core.conflicts import PLAIN, READ_WRITE, RESERVATION, SEMAPHORE, wrong_kind_error
@@ -153,6 +154,19 @@ def granted_participants(members: Iterable[Participant], limit: int | None) -> I
         markers_ahead.add(rule.marker)
 
 
+def is_uncontended(members: Sequence[Participant], limit: int | None) -> bool:
+    """
+    Return whether all members are readers, or would fit into the limit if each were as heavy as the heaviest.
+
+    Then all may hold the lock. Each of many holders gets the whole list with each reply, and this test is several times
+    faster than `granted_participants`.
+    """
+    demands = {member.demand for member in members}
+    if not limit:
+        return demands <= {"r"}
+    return all(rule_of(demand).weight * len(members) <= limit for demand in demands)
+
+
 class Participants:
     """
     What one request has found at a path: a participant list, another kind of lock, or nothing.
@@ -206,6 +220,8 @@ class Participants:
 
         `ignored_owner` is the id of a member to ignore: in an upgrade, the caller's own reader.
         """
+        if is_uncontended(self.members, self.limit):
+            return True
         others = (
             (other for other in self.members if other.owner != ignored_owner)
             if ignored_owner
@@ -244,7 +260,7 @@ class Participants:
         An expired member behind a waiter that stays is returned only after `_EXPIRED_WAITER_GRACE_US`.
         """
         now_us = self.snapshot.now_us
-        if all(int(member.expires_at_us) > now_us for member in self.members):
+        if not self.members or min(map(attrgetter("expires_at_us"), self.members)) > now_us:
             return []
         holders = self.holders()
         expired = []

@@ -44,6 +44,7 @@ from zkcoord._stores.leases.shared.participants import (
     Participants,
     granted_participants,
     header_of,
+    is_uncontended,
     join_pattern_of,
     limit_text,
     rule_of,
@@ -360,10 +361,8 @@ def _newly_granted(
     If `gone` is empty, as after a resize, these are all members that may hold the lock and are not marked as
     holders. The ids in `skipped` are left out.
     """
-    if limit is None and all(member.demand == "r" for member in (*gone, *members)):
-        return  # readers never wait for each other
-    if limit and gone and sum(rule_of(member.demand).weight for member in (*gone, *members)) <= limit:
-        return  # there were permits for all, so nobody has waited
+    if gone and is_uncontended([*gone, *members], limit):
+        return  # nobody has waited
     # This puts `gone` at the front. So members that were ahead of them may seem newly granted, and belong in `skipped`.
     granted_before = (
         {member.owner for member in granted_participants([*gone, *members], limit)} if gone else ()
