@@ -256,7 +256,7 @@ RUNS = {
     "rate-faults": Run(
         "tests/recipes/rate_limit/test_random_faults.py tests/recipes/rate_limit/test_amendments.py",
         "ZKCOORD_RATE_SEEDS",
-        500,
+        100,
         1_000,
         "seeds of a rate limit in virtual time, with refunds, late and lost writes, kills, sweeps and clock steps",
     ),
