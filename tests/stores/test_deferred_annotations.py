@@ -172,9 +172,8 @@ def connection_class(user):
             raise redis.ConnectionError("this test has no server")
 
     client = redis.Redis(connection_pool=redis.ConnectionPool(Connection, host="127.0.0.1", port=1))
-    with pytest.raises(zkcoord.ConnectionLostError):
-        zkcoord.RedisLock(user.path, client=client).acquire(timeout=0.01)
-    is_called(user)
+    with pytest.raises(zkcoord.AcquireCancelledError):
+        zkcoord.RedisLock(user.path, client=client).acquire(timeout=PATIENCE_S, until=user.called)
     zkcoord.close_connections()
 
 
